@@ -1,8 +1,11 @@
 //! Types that all modules share: ids, topic names, fingerprints, gaps and offset maps.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 use crate::time::UnixMicros;
 
@@ -51,6 +54,33 @@ impl TopicName {
 impl fmt::Display for TopicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.stream, self.topic)
+    }
+}
+
+/// The way in which a mirror copies. Its JSON is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Direction {
+    /// The keys of the clusters.
+    pub from: String,
+    pub to: String,
+    /// Stream and topic on both sides, for each topic or pattern whose copy has another name.
+    pub renamed: BTreeSet<[[String; 2]; 2]>,
+}
+
+impl Direction {
+    pub fn reversed(&self) -> Direction {
+        let renamed = self.renamed.iter().cloned().map(|[up, down]| [down, up]).collect();
+        Direction { from: self.to.clone(), to: self.from.clone(), renamed }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        (serde_json::to_string(self).expect("it consists of strings") + "\n").into_bytes()
+    }
+}
+
+impl fmt::Display for Direction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "from {} to {}", self.from, self.to)
     }
 }
 

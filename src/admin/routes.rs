@@ -30,7 +30,9 @@ use super::report::{liveness, readiness, status_report};
 use super::runtime::{self, Access, RuntimeApi};
 use super::{abandon, snapshot_request};
 use crate::config::{AdminToken, RouteTransform};
-use crate::shard::admin_command::{Action, AdminRequest, Answer, Refused, SnapshotCommand};
+use crate::shard::admin_command::{
+    Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand, SnapshotCommand, SourceCommand,
+};
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
@@ -48,13 +50,16 @@ const PATHS: [&str; 11] = [
     "/reload/{number}",
 ];
 /// The commands, which are sent by POST.
-const ORDERS: [&str; 6] = [
+const ORDERS: [&str; 9] = [
     "/sources/{key}/pause",
     "/sources/{key}/resume",
     "/sources/{key}/restart",
     "/sources/{key}/cdc/abandon-batch",
     "/reload",
     "/sources/{key}/snapshot",
+    "/sources/{key}/accept-gap",
+    "/sources/{key}/lock",
+    "/sources/{key}/unlock",
 ];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
@@ -66,7 +71,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Shared {
     pub board: Board,
     pub orders: ChannelSender<AdminRequest>,
-    pub snapshots: Option<ChannelSender<SnapshotCommand>>,
+    pub source_commands: Option<ChannelSender<SourceCommand>>,
     pub token: Option<AdminToken>,
     /// Callers may come from other machines.
     pub is_exposed: bool,
@@ -91,6 +96,9 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/sources/{key}/restart", post(restart))
         .route("/sources/{key}/cdc/abandon-batch", post(abandon_batch))
         .route("/sources/{key}/snapshot", post(snapshot))
+        .route("/sources/{key}/accept-gap", reopen(Reopen::AcceptGap))
+        .route("/sources/{key}/lock", reopen(Reopen::Lock))
+        .route("/sources/{key}/unlock", reopen(Reopen::Unlock))
         .merge(console::routes())
         .merge(super::reloads::routes())
         .merge(if shared.runtime.is_some() { runtime::routes() } else { Router::new() })
@@ -230,12 +238,31 @@ async fn snapshot(
         Ok(Err(text)) => return refusal(StatusCode::BAD_REQUEST, text),
         Err(rejection) => return unread(&rejection),
     };
-    let Some(snapshots) = &shared.snapshots else {
-        return refusal(StatusCode::CONFLICT, "this daemon takes no requests for snapshots".into());
-    };
     let source = key.as_str().into();
-    let send = |reply: Reply| snapshots.send(SnapshotCommand { source, request, reply }).is_ok();
-    respond(&key, await_answer(&shared, &key, send).await)
+    let command = |reply| SourceCommand::Snapshot(SnapshotCommand { source, request, reply });
+    source_command(&shared, &key, command).await
+}
+
+fn reopen(purpose: Reopen) -> MethodRouter<Arc<Shared>> {
+    post(async move |State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body| {
+        let source = key.as_str().into();
+        let command = move |reply| SourceCommand::Reopen(ReopenCommand { source, purpose, reply });
+        match refuse_body(body) {
+            Some(refusal) => refusal,
+            None => source_command(&shared, &key, command).await,
+        }
+    })
+}
+
+async fn source_command(
+    shared: &Shared,
+    key: &str,
+    command: impl FnOnce(Reply) -> SourceCommand,
+) -> Response {
+    let Some(commands) = &shared.source_commands else {
+        return refusal(StatusCode::CONFLICT, "this daemon does not take this command".into());
+    };
+    respond(key, await_answer(shared, key, |reply| commands.send(command(reply)).is_ok()).await)
 }
 
 /// A caller with the `api_key` names the source by its key in Iggy, and gets the runtime's reply.
@@ -353,7 +380,7 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 struct Refusal {
     error: String,
     paths: [&'static str; 11],
-    orders: [&'static str; 6],
+    orders: [&'static str; 9],
 }
 
 pub(super) fn refusal(status: StatusCode, error: String) -> Response {

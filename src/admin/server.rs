@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 use super::board::Board;
 use super::routes::{Shared, router};
 use crate::config::{AdminPlan, Listen};
-use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
+use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::mailbox::ChannelSender;
 
 /// Connections served at the same time.
@@ -91,12 +91,12 @@ pub fn start(
     start_with(plan, board, orders, None)
 }
 
-/// The same with a channel for the requests for snapshots, which are refused without one.
+/// The same with a channel for the further commands, which are refused without one.
 pub(crate) fn start_with(
     plan: &AdminPlan,
     board: Board,
     orders: ChannelSender<AdminRequest>,
-    snapshots: Option<ChannelSender<SnapshotCommand>>,
+    source_commands: Option<ChannelSender<SourceCommand>>,
 ) -> io::Result<AdminServer> {
     let explain = |error: io::Error| {
         let text = format!(
@@ -111,7 +111,7 @@ pub(crate) fn start_with(
     let is_exposed = !address.is_local();
     let runtime = board.overview().info.runtime.clone();
     let shared =
-        Shared { board, orders, snapshots, token: plan.token.clone(), is_exposed, runtime };
+        Shared { board, orders, source_commands, token: plan.token.clone(), is_exposed, runtime };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {

@@ -39,7 +39,7 @@ pub struct CheckArgs {
 
 /// Checks and reports.
 pub fn run(args: &CheckArgs) -> Exit {
-    let mut plan = match Config::load(&args.config) {
+    let mut plan = match super::saved_state::load_config(&args.config) {
         Ok(plan) => plan,
         Err(errors) if args.json => {
             let findings = errors.findings().iter().map(report::config_json).collect();

@@ -2,6 +2,7 @@
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use super::state::rebuild::failback;
 use super::{
     Exit, check, config_command, cutover, iggy_connectors, log, loopback, manual, plan, plugin,
     remote, report, route, run, state, verify,
@@ -36,6 +37,8 @@ enum Command {
     Cutover(cutover::CutoverArgs),
     /// Mirror a million messages between two built-in brokers, killing the mirror on the way
     Demo(demo::DemoOptions),
+    /// Reverse a mirror that was cut over, so that the old primary follows the new one
+    Failback(failback::FailbackArgs),
     /// Run an in-memory Iggy broker and print the messages that arrive
     Loopback(loopback::BrokerArgs),
     /// Print the manual page, or write one page for each subcommand
@@ -87,6 +90,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         Command::Config(command) => command.run(),
         Command::Cutover(args) => cutover::run(&args),
         Command::Demo(options) => options.run(),
+        Command::Failback(args) => failback::run(&args),
         Command::Loopback(args) => args.run(),
         Command::Man(args) => manual::man(&args, command_line()),
         Command::Plan(args) => plan::run(&args),

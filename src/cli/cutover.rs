@@ -28,6 +28,7 @@ use self::offsets::Offsets;
 use self::summary::{Missing, Obstacle, Summary, few};
 use self::survey::Survey;
 use super::clusters::ReadError;
+use super::last_seen::LastSeen;
 use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
 use super::{Exit, report, topics};
@@ -77,7 +78,7 @@ pub(super) struct CutoverArgs {
 
 /// Runs the command and reports.
 pub(super) fn run(args: &CutoverArgs) -> Exit {
-    let config = match Config::load(&args.config) {
+    let config = match super::saved_state::load_config(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
@@ -149,7 +150,8 @@ impl Cutover<'_> {
         if !self.summary.is_refused() {
             // The marks can be removed only if the destination answers.
             destination::count_marked(self.config, &self.plan()).map_err(peer)?;
-            self.mirror.stop_for_good()?;
+            let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
+            self.mirror.stop_for_good(failback.as_ref())?;
             self.summary.is_cut_over = true;
         }
         Ok(())
@@ -310,7 +312,9 @@ impl Cutover<'_> {
 
     /// Records what the daemon and the state files still know of an upstream that is gone.
     fn recall(&mut self, files: &StateFiles) -> Result<(), Failure> {
-        let status = self.mirror.status()?.unwrap_or_default();
+        let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
+        let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
+        LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
         let seen_at = status["totals"]["lag_as_of"].as_str().map(str::to_owned);
         let own = files.usable().filter(|file| file.source == self.source.key);
         let saved_at = own.map(|file| file.saved_at).max().map_or("never".to_owned(), report::utc);

@@ -19,6 +19,8 @@ mod confirm;
 mod cutover;
 mod exit;
 mod iggy_connectors;
+mod last_seen;
+mod local_source;
 pub mod log;
 pub mod loopback;
 mod manual;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use super::announce::Announcer;
 use super::iggy_connectors;
+use super::last_seen::Recorder;
 use super::notify::Notifier;
 use crate::admin::Board;
 use crate::config::iggy_connectors::unmarked;
@@ -24,6 +25,7 @@ pub(super) struct Observer {
     board: Board,
     announcer: Announcer,
     notifier: Option<Notifier>,
+    pub recorder: Recorder,
     /// The findings about the refused sources.
     refused: Vec<SourceFinding>,
     draining: Rc<Cell<bool>>,
@@ -38,6 +40,7 @@ impl Observer {
             board,
             announcer: Announcer::with_advisor(started_at, Advisor::new(config)),
             notifier: Notifier::from_environment(),
+            recorder: Recorder::new(&config.daemon.state_dir),
             refused: iggy_connectors::refusal_findings(config, started_at),
             draining,
         }
@@ -51,6 +54,7 @@ impl Observer {
         }
         self.announcer.log_changes(&shards, &findings);
         self.board.update(shards, findings);
+        self.recorder.update(&self.board.overview().sources, self.draining.get());
         if let Some(notifier) = &mut self.notifier {
             notifier.update(&self.board.overview(), self.board.now(), self.draining.get());
         }

@@ -53,7 +53,7 @@ struct Totals {
 }
 
 pub(super) fn run(args: &PlanArgs) -> Exit {
-    let config = match Config::load(&args.config) {
+    let config = match super::saved_state::load_config(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };

@@ -1,7 +1,7 @@
 //! `tidegate run`: the daemon.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -17,10 +17,10 @@ use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 pub use crate::compat::paths::cli_run::*;
 use crate::config::Config;
-use crate::control::reload::ReloadOptions;
+use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
-use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
+use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
@@ -70,23 +70,24 @@ pub(crate) fn serve(mut plan: Config, args: &DaemonArgs) -> Exit {
         Err(why) => return report::fail(false, Exit::Usage, &why),
     };
     let unmapped = mapping::fetch_all(&mut plan);
-    match perform(&plan, args, accept_gap, unmapped) {
+    match perform(plan, args, accept_gap, unmapped) {
         Ok(outcome) => ended(&outcome),
         Err((exit, why)) => report::fail(false, exit, &why),
     }
 }
 
 fn perform(
-    plan: &Config,
+    mut plan: Config,
     args: &DaemonArgs,
     accept_gap: Vec<SourceKey>,
     unmapped: Causes,
 ) -> Result<Ended, (Exit, String)> {
-    prepare_memory(plan).map_err(usage)?;
+    prepare_memory(&plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
     let runtimes = Runtimes::from_environment().map_err(usage)?;
-    let (found, state_dir) = open_state(plan).map_err(|error| (Exit::State, error.to_string()))?;
+    let (found, state_dir, locked) = open_state(&mut plan).map_err(|why| (Exit::State, why))?;
+    let plan = &plan;
     let faults = FileFaults::from_env().map_err(usage)?;
     let null_sink = NullSink::for_config(&args.null_sink, plan).map_err(usage)?;
     let stop = signals::stop_signals().map_err(|error| usage(format!("signals: {error}")))?;
@@ -98,7 +99,7 @@ fn perform(
     let mut workers = Workers::new(info.requests.clone(), &sizing.cpus);
     let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
     let board = Board::of(info);
-    let ((orders, commands), (requester, snapshots)) = (command_channel()?, command_channel()?);
+    let ((orders, commands), (requester, requested)) = (command_channel()?, command_channel()?);
     let admin = admin_of(plan, &board, orders, requester).map_err(usage)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -114,6 +115,7 @@ fn perform(
     let draining = Rc::new(Cell::new(false));
     let observer = Observer::new(plan, &args.config, board.clone(), draining.clone());
     let observer = Rc::new(RefCell::new(observer));
+    let shown = observer.clone();
     let options = ControlOptions {
         sizing,
         runtimes,
@@ -122,25 +124,25 @@ fn perform(
         draining,
         reload: Some(ReloadOptions { signal: reload_signal, observer: observer.clone() }),
         publish: Box::new(move |snapshots, findings| {
-            observer.borrow_mut().publish(snapshots, findings);
+            shown.borrow_mut().publish(snapshots, findings);
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
         publish_group: Box::new(move |group| board.set_group(group)),
         commands: Some(commands),
-        snapshots: Some(snapshots),
+        source_commands: Some(requested),
         accept_gap,
         in_process: null_sink.as_ref().map(NullSink::maker),
         workers,
         failed,
+        locked,
     };
     let outcome = control::run(plan, &found, options);
+    observer.borrow_mut().recorder.finish();
     drop(admin);
     drop(state_dir);
     let (outcome, _) = outcome.map_err(usage)?;
-    if let Some(sink) = null_sink {
-        sink.finish().map_err(|why| (Exit::Findings, why))?;
-    }
+    null_sink.map_or(Ok(()), |sink| sink.finish()).map_err(|why| (Exit::Findings, why))?;
     Ok(outcome)
 }
 
@@ -187,12 +189,17 @@ fn limit_memory(sizing: &Sizing) {
     }
 }
 
-fn open_state(plan: &Config) -> Result<(StateFiles, StateDir), StateDirError> {
+/// Also returns the sources that a command has locked.
+fn open_state(plan: &mut Config) -> Result<(StateFiles, StateDir, BTreeSet<SourceKey>), String> {
+    let text = |error: StateDirError| error.to_string();
     if plan.is_translated() {
-        statedir::create(&plan.daemon.state_dir)?;
+        statedir::create(&plan.daemon.state_dir).map_err(text)?;
     }
-    let state_dir = StateDir::open(&plan.daemon.state_dir)?;
-    Ok((state_dir.read()?, state_dir))
+    let state_dir = StateDir::open(&plan.daemon.state_dir).map_err(text)?;
+    let (sources, mut failed) = (plan.sources().map(|it| it.0.clone()).collect(), Causes::new());
+    let locked = follow_commands(plan, &sources, &mut failed);
+    failed.into_values().next().map_or(Ok(()), Err)?;
+    Ok((state_dir.read().map_err(text)?, state_dir, locked))
 }
 
 fn usage(why: impl ToString) -> (Exit, String) {
@@ -218,10 +225,10 @@ fn admin_of(
     plan: &Config,
     board: &Board,
     orders: ChannelSender<AdminRequest>,
-    snapshots: ChannelSender<SnapshotCommand>,
+    source_commands: ChannelSender<SourceCommand>,
 ) -> Result<Option<AdminServer>, String> {
     let Some(admin) = &plan.admin else { return Ok(None) };
-    let server = admin::start_with(admin, board.clone(), orders, Some(snapshots));
+    let server = admin::start_with(admin, board.clone(), orders, Some(source_commands));
     let server = server.map_err(|error| error.to_string())?;
     tracing::info!(address = %server.address(), "admin interface");
     Ok(Some(server))

@@ -1,11 +1,12 @@
 //! The saved state as commands read it: `state_dir`, with the shared sources from etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use super::Exit;
 use super::statedir::{self, StateDirError};
 use crate::batch::SourceKey;
-use crate::config::{Config, CoordinationPlan};
+use crate::config::{Config, ConfigErrors, CoordinationPlan};
 use crate::control::group::marker;
 use crate::coordination::{Key, Record, View, record};
 use crate::statefile::StateFiles;
@@ -76,6 +77,22 @@ impl SavedState {
             _ => Ok(()),
         }
     }
+}
+
+/// The configuration, with the directions that failbacks have given the mirrors of its group. A
+/// running member keeps those in `state_dir`, so etcd is asked only elsewhere.
+pub(super) fn load_config(path: &Path) -> Result<Config, ConfigErrors> {
+    let mut config = Config::load(path)?;
+    let is_member = statedir::holder(&config.daemon.state_dir).is_some();
+    let plan = config.coordination.as_ref().filter(|_| !is_member && !config.mirrors.is_empty());
+    // The reading of the state reports an etcd that does not answer.
+    if let Some(view) = plan.and_then(|plan| EtcdClient::connect(plan).ok()?.read().ok()) {
+        for source in view.headers.keys() {
+            let direction = view.header(source).and_then(|it| it.direction.as_ref());
+            direction.into_iter().for_each(|it| config.set_direction(source, it));
+        }
+    }
+    Ok(config)
 }
 
 /// A machine that only runs commands for a group needs no `state_dir`.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::saved_state::{self, Failure, Location, add_records, key_name, locate};
 use super::{Exit, report};
 use crate::batch::SourceKey;
-use crate::config::{Config, CoordinationPlan};
+use crate::config::{Config, CoordinationPlan, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
@@ -120,7 +120,8 @@ impl<'a> SharedSource<'a> {
         };
         // Each edit took a revision, so no lost header had this many.
         let edits = self.view.revision.unsigned_abs();
-        Ok(Header { moving: Some(self.holder(command)), edits, hold })
+        let direction = direction::saved(dir, &self.key).map_err(|why| (Exit::State, why))?;
+        Ok(Header { moving: Some(self.holder(command)), edits, hold, direction, failback: None })
     }
 
     fn holder(&self, command: &str) -> String {

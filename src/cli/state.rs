@@ -3,7 +3,8 @@
 //! `show` takes no lock and can run beside a daemon. `reset` takes the lock, asks for confirmation,
 //! and renames files instead of deleting them; for one topic or partition it rewrites them
 //! ([`forget`]). Neither reads passwords or tokens. [`rebuild`] takes the lock, queries the
-//! clusters, and asks for confirmation. For a source of a group, the state and the lock are in etcd
+//! clusters, and asks for confirmation. Beside a daemon, the lock is that of one source
+//! ([`LocalSource`]). For a source of a group, the state and the lock are in etcd
 //! ([`shared`]).
 #![allow(clippy::disallowed_methods)] // an operator's command, no shard runs
 
@@ -13,6 +14,7 @@ mod forget;
 pub mod rebuild;
 mod routed;
 mod shared;
+mod store;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -25,10 +27,12 @@ use self::control::ControlReport;
 use self::forget::{Removed, Selection};
 use super::Exit;
 use super::confirm::{Declined, confirm};
+use super::local_source::LocalSource;
+use super::remote::SourceHandle;
 use super::report::{self, table, utc};
 use super::saved_state::{Failure, Location, SavedState};
 use super::shared_source::SharedSource;
-use super::statedir::{self, StateDir};
+use super::statedir;
 use crate::batch::TopicName;
 pub use crate::compat::paths::cli_state::*;
 use crate::config::{self, Config};
@@ -136,6 +140,11 @@ impl From<statedir::StateDirError> for Stop {
 
 fn load(path: &Path) -> Result<Config, Stop> {
     Config::load_without_credentials(path).map_err(Stop::Config)
+}
+
+/// `file` tells how to reach a daemon that runs.
+fn lock_local<'a>(plan: &'a Config, key: &'a str, file: &Path) -> Result<LocalSource<'a>, Failure> {
+    LocalSource::lock(plan, key, || SourceHandle::new(key, file, None, None))
 }
 
 /// Asks for confirmation, unless `--yes` has given it.
@@ -343,17 +352,23 @@ fn feed_details(feed: &FeedReport) -> String {
 }
 
 pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
-    let plan = load(&args.config)?;
+    let mut plan = load(&args.config)?;
+    let written = match args.topic {
+        Some(_) => None,
+        None => store::written_direction(&args.config, &plan, &args.source)?,
+    };
+    written.iter().for_each(|direction| plan.set_direction(&args.source, direction));
     if let Some(source) = SharedSource::open(&plan, &args.source)? {
-        return shared::reset(args, &plan, source);
+        return shared::reset(args, &plan, source, written);
     }
-    let dir = StateDir::open(&plan.daemon.state_dir)?;
-    let saved = SavedState { files: dir.read()?, ..SavedState::default() };
+    let local = lock_local(&plan, &args.source, &args.config)?;
+    let dir = local.dir;
+    let saved = SavedState { files: local.read()?, ..SavedState::default() };
     check_source(&plan, &saved, &args.source)?;
     let files = saved.files.of(&args.source);
     if let Some(topic) = &args.topic {
         let selection = Selection { topic, partition: args.partition };
-        return reset_some(args, &plan, &dir, &files, selection);
+        return reset_some(args, &plan, dir, &files, selection);
     }
     let has_control = files.controlled().next().is_some();
     if !files.is_empty() || has_control {
@@ -363,13 +378,14 @@ pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
         ask(args.yes, &question, &names)?;
     }
     end_import(args, &plan)?;
-    control::remember(dir.path(), &plan, &files, &args.source)?;
+    written.map_or(Ok(()), |direction| store::set_direction(dir, &args.source, &direction))?;
+    control::remember(dir, &plan, &files, &args.source)?;
     let moved = set_aside(&files).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
         Stop::Other(Exit::State, message)
     })?;
     let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
-    control::write(dir.path(), &files, &args.source, &kept)
+    control::write(dir, &files, &args.source, &kept)
         .map_err(|message| Stop::Other(Exit::State, message))?;
     if args.json {
         let list: Vec<_> = moved.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
@@ -418,7 +434,7 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
 fn reset_some(
     args: &ResetArgs,
     plan: &Config,
-    dir: &StateDir,
+    dir: &Path,
     files: &StateFiles,
     selection: Selection<'_>,
 ) -> Result<Exit, Stop> {
@@ -433,10 +449,10 @@ fn reset_some(
     let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
     ask(args.yes, &question, &lines)?;
     end_import(args, plan)?;
-    control::remember(dir.path(), plan, files, &args.source)?;
-    forget::write(dir.path(), files, &rewrite.states).map_err(state_stop)?;
+    control::remember(dir, plan, files, &args.source)?;
+    forget::write(dir, files, &rewrite.states).map_err(state_stop)?;
     let kept = control::remembering(kept, plan, files, &args.source);
-    control::write(dir.path(), files, &args.source, &kept).map_err(state_stop)?;
+    control::write(dir, files, &args.source, &kept).map_err(state_stop)?;
     tell_removed(args, selection, &rewrite.removed);
     Ok(Exit::Ok)
 }

@@ -75,10 +75,15 @@ impl StateDir {
     /// Reads every state file. The contents are durable when this returns.
     pub(crate) fn read(&self) -> Result<StateFiles, StateDirError> {
         let found = read(&self.path)?;
-        let failed = |why| StateDirError::Io { step: "syncing", path: self.path.clone(), why };
-        files::settle(&self.path, &found).map_err(failed)?;
+        settle(&self.path, &found)?;
         Ok(found)
     }
+}
+
+/// Makes these files durable.
+pub(super) fn settle(dir: &Path, found: &StateFiles) -> Result<(), StateDirError> {
+    let failed = |why| StateDirError::Io { step: "syncing", path: dir.to_owned(), why };
+    files::settle(dir, found).map_err(failed)
 }
 
 /// Reads every state file, in name order, without the lock. Saves are atomic, so each file is

@@ -80,7 +80,7 @@ fn share(text: &str) -> Result<f64, &'static str> {
 
 /// Runs the command and reports.
 pub(super) fn run(args: &VerifyArgs) -> Exit {
-    let config = match Config::load(&args.config) {
+    let config = match super::saved_state::load_config(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };

@@ -110,11 +110,12 @@ pub fn run(
         publish,
         publish_group: Box::new(drop),
         commands,
-        snapshots: None,
+        source_commands: None,
         accept_gap,
         in_process,
         workers: Default::default(),
         failed: Default::default(),
+        locked: Default::default(),
         reload: None,
     };
     let (ended, shards) = control::run(&plan.into(), &found.into(), options)?;

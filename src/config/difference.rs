@@ -42,6 +42,9 @@ impl Difference {
             let mut changed = keys("sources", Some(&**source));
             let used = clusters.iter().filter(|(cluster, _)| old.settings.uses(source, cluster));
             changed.extend(used.flat_map(|(_, keys)| keys.clone()));
+            if changed.is_empty() && old.direction(source) != new.direction(source) {
+                changed.push(format!("sources.{source}.from"));
+            }
             if changed.is_empty() {
                 changed.extend(indirect(old, new, source));
             }

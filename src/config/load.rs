@@ -1,5 +1,5 @@
-//! Reads the configuration file and resolves its references. `iggy_connectors::load` is the only
-//! other file access in `config`.
+//! Reads the configuration file and resolves its references. `iggy_connectors::load` and
+//! `direction` are the only other file access in `config`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::fs::File;
@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::admin::{AdminAccess, read_access};
 use super::describe::{self, Node};
+use super::direction::{self, Directions};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::iggy_connectors::{self, unmarked};
 use super::plan::Config;
@@ -25,21 +26,27 @@ pub struct SystemSecrets;
 impl Config {
     /// Reads and validates a file with [`SystemSecrets`].
     pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
-        Config::read(path, true)
+        Config::load_with(path, true, &direction::saved)
     }
 
     /// Like [`Config::load`], but passwords and tokens stay unread: an operator who inspects state
     /// files needs no access to the secrets.
     pub fn load_without_credentials(path: &Path) -> Result<Config, ConfigErrors> {
-        Config::read(path, false)
+        Config::load_with(path, false, &direction::saved)
     }
 
-    fn read(path: &Path, credentials: bool) -> Result<Config, ConfigErrors> {
+    /// With other directions of the mirrors than the saved ones.
+    pub fn load_with(
+        path: &Path,
+        credentials: bool,
+        directions: Directions<'_>,
+    ) -> Result<Config, ConfigErrors> {
         if let Some(file) = unmarked(path) {
             return Ok(iggy_connectors::load(file, credentials)?.config);
         }
         let (text, name) = (read_config(path)?, path.display().to_string());
         let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
+        let document = document.with_directions(directions);
         Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document)? })
     }
 }

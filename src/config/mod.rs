@@ -8,7 +8,7 @@
 //! * `reader` typed reads from a table, `value` durations and sizes, `secret` references
 //! * `daemon`, `admin`, `coordination`, `clusters`, `sources`, `routing`, `transforms` the tables
 //! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
-//! * `crossing` checks across sources (loops, two writers of one partition)
+//! * `crossing` checks across sources (loops, two writers of one partition), after `direction`
 //! * `describe` the effective configuration, schema and starter files; `difference` for a reload
 //! * `iggy_connectors` the files of Iggy's connectors runtime, translated to ours
 //! * [`postgres`] connection strings and password files of Postgres
@@ -27,6 +27,7 @@ mod crossing;
 mod daemon;
 pub(crate) mod describe;
 mod difference;
+pub(crate) mod direction;
 mod error;
 mod iggy_api;
 pub(crate) mod iggy_connectors;
@@ -125,6 +126,9 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let clusters = clusters::read(&root);
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
     let mut sources = sources::read(&root, &clusters, drain_timeout);
+    if let Some((daemon, directions)) = daemon.as_ref().zip(doc.directions) {
+        direction::apply(&root, &daemon.state_dir, directions, &mut sources);
+    }
     crossing::check(doc, &clusters, &mut sources);
     http::listener::check_sharing(doc, &sources.routed, admin.as_ref());
     if let Some(daemon) = daemon.as_ref().filter(|_| !has_auto_buffers) {

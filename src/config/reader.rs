@@ -16,6 +16,7 @@ use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::describe::{Node, Record, Used, keys};
+use super::direction::Directions;
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
@@ -32,6 +33,7 @@ pub(crate) struct Document<'d> {
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
     pub(super) record: Record,
+    pub(super) directions: Option<Directions<'d>>,
 }
 
 /// The empty table that replaces an absent one.
@@ -71,7 +73,12 @@ impl<'d> Document<'d> {
         credentials: bool,
     ) -> Document<'d> {
         let (findings, warnings) = (RefCell::default(), RefCell::default());
-        Document { text, file, secrets, credentials, findings, warnings, record: Record::default() }
+        let (record, directions) = (Record::default(), None);
+        Document { text, file, secrets, credentials, findings, warnings, record, directions }
+    }
+
+    pub fn with_directions(self, directions: Directions<'d>) -> Document<'d> {
+        Document { directions: Some(directions), ..self }
     }
 
     pub fn text(&self) -> &'d str {

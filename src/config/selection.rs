@@ -82,6 +82,8 @@ impl Include {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rename {
     Prefix(String),
+    /// The reverse of a prefix, after a failback.
+    Strip(String),
     To(String),
 }
 
@@ -89,16 +91,34 @@ impl Rename {
     pub fn apply(&self, name: &str) -> String {
         match self {
             Rename::Prefix(prefix) => format!("{prefix}{name}"),
+            Rename::Strip(prefix) => name.strip_prefix(prefix.as_str()).unwrap_or(name).to_owned(),
             Rename::To(other) => other.clone(),
         }
     }
 
     /// The name that could have become `copy`, among those of `pattern`.
-    fn original<'a>(&self, pattern: &'a NamePattern, copy: &'a str) -> Option<&'a str> {
+    pub fn original(&self, pattern: &NamePattern, copy: &str) -> Option<String> {
+        let name = self.reversed(pattern).apply(copy);
+        (pattern.matches(&name) && self.apply(&name) == copy).then_some(name)
+    }
+
+    fn reversed(&self, pattern: &NamePattern) -> Rename {
         match self {
-            Rename::Prefix(prefix) => copy.strip_prefix(prefix.as_str()),
-            Rename::To(_) => pattern.literal(),
+            Rename::Prefix(prefix) => Rename::Strip(prefix.clone()),
+            Rename::Strip(prefix) => Rename::Prefix(prefix.clone()),
+            Rename::To(_) => Rename::To(pattern.0.to_string()),
         }
+    }
+
+    /// The pattern for the copies of the names that both patterns match, if there are any.
+    fn copies(&self, one: &NamePattern, other: &NamePattern) -> Option<NamePattern> {
+        // Of two patterns that overlap, one covers the other.
+        let covers = |wide: &NamePattern, narrow: &NamePattern| {
+            wide.matches(narrow.literal().unwrap_or_else(|| &narrow.0[..narrow.0.len() - 1]))
+                && (wide.literal().is_none() || narrow.literal().is_some())
+        };
+        let both = if covers(one, other) { other } else { covers(other, one).then_some(one)? };
+        Some(NamePattern(self.apply(&both.0).into()))
     }
 }
 
@@ -127,8 +147,8 @@ impl Selection {
     pub fn original_of(&self, downstream: &TopicName) -> Option<TopicName> {
         self.patterns.iter().find_map(|Include { pattern, stream, topic }| {
             let upstream = TopicName::new(
-                stream.original(&pattern.stream, &downstream.stream)?,
-                topic.original(&pattern.topic, &downstream.topic)?,
+                &stream.original(&pattern.stream, &downstream.stream)?,
+                &topic.original(&pattern.topic, &downstream.topic)?,
             );
             (self.matching(&upstream)?.downstream == *downstream).then_some(upstream)
         })
@@ -138,6 +158,26 @@ impl Selection {
     /// caller looks there first. With a prefix, a name of the copy may be too long for Iggy.
     pub fn matching(&self, upstream: &TopicName) -> Option<TopicPlan> {
         let entry = self.patterns.iter().find(|entry| entry.pattern.matches(upstream))?;
-        (!self.excludes(upstream)).then(|| entry.plan(upstream))
+        let copy = (!self.excludes(upstream)).then(|| entry.plan(upstream));
+        // A name that consists of the prefix alone is no copy of anything.
+        copy.filter(|it| !it.downstream.stream.is_empty() && !it.downstream.topic.is_empty())
+    }
+
+    /// Selects the copies, and gives them the names of their originals.
+    pub fn reversed(&self) -> Selection {
+        let mut back = Selection { max_topics: self.max_topics, ..Selection::default() };
+        for Include { pattern, stream, topic } in &self.patterns {
+            let copies = |of: &TopicPattern| {
+                let stream = stream.copies(&pattern.stream, &of.stream)?;
+                Some(TopicPattern { stream, topic: topic.copies(&pattern.topic, &of.topic)? })
+            };
+            back.exclude.extend(self.exclude.iter().filter_map(copies));
+            back.patterns.extend(copies(pattern).map(|copies| Include {
+                pattern: copies,
+                stream: stream.reversed(&pattern.stream),
+                topic: topic.reversed(&pattern.topic),
+            }));
+        }
+        back
     }
 }

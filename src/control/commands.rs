@@ -16,7 +16,7 @@ use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
 use crate::coordination::Hold;
 use crate::shard::admin_command::{
-    Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
+    Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder, SourceCommand,
 };
 use crate::shard::driver::wake::listen;
 use crate::shard::event::{FromControl, Input};
@@ -77,7 +77,14 @@ impl AdminCommands {
         }
     }
 
-    pub fn handle_snapshot(&self, control: &Rc<Control>, command: SnapshotCommand) {
+    pub fn handle_source_command(&self, control: &Rc<Control>, command: SourceCommand) {
+        match command {
+            SourceCommand::Snapshot(command) => self.handle_snapshot(control, command),
+            SourceCommand::Reopen(command) => control.requests.handle_reopen(control, command),
+        }
+    }
+
+    fn handle_snapshot(&self, control: &Rc<Control>, command: SnapshotCommand) {
         let SnapshotCommand { source: key, request, reply } = command;
         let can = |plan: &RoutedPlan| plan.source.capabilities().can_snapshot;
         let target = takes_commands(control, &key)
@@ -348,7 +355,7 @@ fn unreadable_state(control: &Control, key: &SourceKey) -> Option<String> {
         .source_findings()
         .into_iter()
         .find(|finding| finding.source == *key && super::sources::is_failure(finding))?;
-    let what = match finding.condition.reason == reason::START_FAILED.code {
+    let what = match super::sources::may_pass(&finding) {
         true => "it has not started",
         false => "its state cannot be read",
     };

@@ -33,15 +33,17 @@ pub(crate) mod provision;
 mod provisioning;
 mod publisher;
 pub(crate) mod reload;
+mod requests;
 pub(crate) mod saved;
 mod security;
 mod shards;
 pub(crate) mod sizing;
+pub(crate) mod source_lock;
 mod sources;
 mod stopping;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
@@ -54,6 +56,7 @@ use self::group::{Group, PublishGroup};
 use self::large_slot::LargeSlot;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
 use self::reload::{ReloadOptions, SharedWorkers};
+use self::requests::Requests;
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
 use self::sizing::Sizing;
@@ -62,7 +65,7 @@ use self::stopping::Stopping;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
 use crate::config::{Config, RoutedPlan};
-use crate::shard::admin_command::{AdminRequest, SnapshotCommand};
+use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::{FileFaults, StateDir};
 use crate::shard::driver::in_process::MakeBroker;
@@ -104,7 +107,7 @@ pub(crate) struct ControlOptions {
     pub publish_group: PublishGroup,
     /// Commands of the admin interface, and the socket that signals them.
     pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
-    pub snapshots: Option<(Inbox<SnapshotCommand>, UnixStream)>,
+    pub source_commands: Option<(Inbox<SourceCommand>, UnixStream)>,
     /// The captures that continue after changes that the database no longer has, and record a gap.
     pub accept_gap: Vec<SourceKey>,
     /// Replaces every cluster with a broker in the shard's thread, for benchmarks.
@@ -113,6 +116,8 @@ pub(crate) struct ControlOptions {
     pub workers: Workers,
     /// The sources that lack their mapping or their listener, with the cause.
     pub failed: BTreeMap<SourceKey, String>,
+    /// The sources whose lock a command held before the state was read.
+    pub locked: BTreeSet<SourceKey>,
     pub reload: Option<ReloadOptions>,
 }
 
@@ -194,6 +199,7 @@ pub(crate) fn run(
             feeds_started: Cell::new(0),
             stopping_sources: Stopping::default(),
             commands: AdminCommands::default(),
+            requests: Requests::default(),
             large_slot: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
             draining: options.draining,
@@ -212,15 +218,15 @@ pub(crate) fn run(
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
-        let start =
-            Start { files, imports, accept_gap: options.accept_gap, failed: options.failed };
+        let (accept_gap, failed, locked) = (options.accept_gap, options.failed, options.locked);
+        let start = Start { files, imports, accept_gap, failed, locked };
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
         if let Some(options) = options.reload {
             reload::spawn(&control, config, &workers, resolver, start.accept_gap, options);
         }
         commands::serve(&control, options.commands, AdminCommands::handle);
-        commands::serve(&control, options.snapshots, AdminCommands::handle_snapshot);
+        commands::serve(&control, options.source_commands, AdminCommands::handle_source_command);
         let ended = control.main_loop(config.daemon.drain_timeout).await;
         if let Some(group) = &control.group {
             group.await_left().await;
@@ -263,6 +269,7 @@ struct Control {
     feeds_started: Cell<u32>,
     stopping_sources: Stopping,
     commands: AdminCommands,
+    requests: Requests,
     large_slot: RefCell<LargeSlot>,
     security: RefCell<SecurityFindings>,
     publisher: RefCell<Publisher>,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! <state_dir>/<source>.paused    0600, empty; its modification time is the start of the pause
-//! <state_dir>/<source>.cutover   the same; the pause cannot be ended while it exists
+//! <state_dir>/<source>.cutover   holds the direction of a failback, or nothing; the pause cannot
+//!                                be ended while it exists
 //! ```
 //! Any directory entry of such a name counts, even a dangling link. A marker is either durable or
 //! absent: a step that fails undoes the steps before it.
@@ -17,6 +18,9 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use super::control_file::replace_durably;
+use crate::batch::Direction;
+use crate::config::direction;
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::store::MODE;
 
@@ -42,9 +46,29 @@ impl<'a> Pauses<'a> {
         self.exists(&self.cutover_marker(source))
     }
 
-    /// Only an operator removes this marker.
-    pub fn set_cut_over(self, source: &str) -> io::Result<()> {
-        self.mark(&self.cutover_marker(source))
+    /// Only a failback or an operator removes this marker.
+    pub fn set_cut_over(self, source: &str, failback: Option<&Direction>) -> io::Result<()> {
+        let marker = self.cutover_marker(source);
+        self.mark(&marker)?;
+        failback.map_or(Ok(()), |direction| replace_durably(&marker, &direction.encode()))
+    }
+
+    /// Ends the pause and the cutover. One rename removes the marker and saves its direction, so
+    /// the source never runs in the old one.
+    pub fn fail_back(self, source: &str) -> io::Result<()> {
+        let marker = self.cutover_marker(source);
+        self.set_paused(source, false)?;
+        self.fault("mark_rename", &marker)?;
+        fs::rename(&marker, direction::path(self.dir, source))?;
+        self.sync_dir(&marker)
+    }
+
+    /// Saves the direction of a source, which `is_cut_over` or not.
+    pub fn set_direction(self, source: &str, to: &Direction, is_cut_over: bool) -> io::Result<()> {
+        if !is_cut_over {
+            self.unmark(&self.cutover_marker(source))?;
+        }
+        replace_durably(&direction::path(self.dir, source), &to.encode())
     }
 
     pub fn cutover_marker(self, source: &str) -> PathBuf {

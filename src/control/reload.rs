@@ -9,27 +9,26 @@
 //!
 //! Between reloads, the same task retries the sources that could not start. Once a source has its
 //! mapping and its listener, it takes the last three steps, with the configuration that runs.
+//! So does a source that a command has the daemon reopen ([`source_lock`]).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
-use super::Control;
 use super::import::{self, Imports};
 use super::security::SecurityFindings;
 use super::sources::{self, Start};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
+use super::{Control, source_lock};
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::config::{Config, Difference, RoutedPlan};
+use crate::shard::admin_command::{Answer, Refused, Reopen, ReopenCommand};
 use crate::shard::driver::files;
-use crate::shard::driver::notify::Notify;
 use crate::shard::driver::resolve::ResolverThread;
-use crate::shard::driver::wake::Listener;
 use crate::shard::mailbox::ShardCommand;
 use crate::shard::snapshot::ShardStatus;
 use crate::statefile::StateFiles;
@@ -103,28 +102,10 @@ pub(super) fn spawn(
 ) {
     let (control, workers) = (control.clone(), workers.clone());
     let (config, waiting) = (Arc::new(config.clone()), sources::not_started(&control));
-    let requests = Rc::new(Requests::default());
-    monoio::spawn(requests.clone().listen(signal));
+    let listener = control.clone();
+    monoio::spawn(async move { listener.requests.listen(signal).await });
     let reloader = Reloader { control, config, workers, resolver, observer, waiting, accept_gap };
-    monoio::spawn(reloader.run(requests));
-}
-
-/// The requests for a reload. Their own task reads them, because a timeout must not drop a read.
-#[derive(Default)]
-struct Requests {
-    is_pending: Cell<bool>,
-    wake: Notify,
-}
-
-impl Requests {
-    async fn listen(self: Rc<Self>, signal: UnixStream) -> io::Result<()> {
-        let mut listener = Listener::new(signal)?;
-        while listener.heard().await {
-            self.is_pending.set(true);
-            self.wake.notify();
-        }
-        Ok(())
-    }
+    monoio::spawn(reloader.run());
 }
 
 /// A configuration that can be applied.
@@ -149,7 +130,9 @@ struct Reloader {
 }
 
 impl Reloader {
-    async fn run(mut self, requests: Rc<Requests>) {
+    async fn run(mut self) {
+        let control = self.control.clone();
+        let requests = &control.requests;
         let (mut backoff, mut rng) =
             (Backoff::new(FIRST_RETRY, LONGEST_RETRY), fastrand::Rng::new());
         loop {
@@ -162,11 +145,50 @@ impl Reloader {
             if self.control.is_draining() {
                 return;
             }
-            match requests.is_pending.take() {
+            while let Some(ReopenCommand { source, purpose, reply }) = requests.pop() {
+                let Some(answer) = self.reopen(&source, purpose).await else { return };
+                // A status request that follows the reply must show the change.
+                control.publish();
+                reply(answer);
+            }
+            match requests.wants_reload.take() {
                 true => self.reload().await,
                 false => self.retry().await,
             };
         }
+    }
+
+    /// Stops one source, and starts it from its saved state unless that is locked.
+    async fn reopen(&mut self, source: &SourceKey, purpose: Reopen) -> Option<Answer> {
+        let is_known = self.config.sources().any(|(key, _)| key == source);
+        match purpose {
+            Reopen::AcceptGap if !is_known => {
+                return Some(Err(Refused::Unknown(source.to_string())));
+            }
+            Reopen::AcceptGap if self.config.captures().all(|it| it.key != *source) => {
+                let why = format!("source {source:?} is no capture; only a capture accepts a gap");
+                return Some(Err(Refused::Unsuited(why)));
+            }
+            Reopen::AcceptGap => {
+                self.accept_gap.push(source.clone());
+                self.waiting.insert(source.clone());
+            }
+            // The state of a source that was removed can be reset too.
+            _ if !is_known => return Some(Ok("the source does not run here".into())),
+            Reopen::Unlock if !self.waiting.contains(source) => return Some(Ok("unlocked".into())),
+            _ => {}
+        }
+        // The source may be one that has never had its mapping.
+        let plan = self.config.routed.iter().find(|it| it.delivery.key == *source);
+        let unmapped = plan.filter(|it| mapping::url_of(it).is_some());
+        let unmapped = unmapped.map(|_| (source.clone(), "its mapping is being fetched".into()));
+        let sources = (vec![source.clone()], [source.clone()].into());
+        self.replace(self.config.clone(), BTreeSet::new(), sources, Causes::from_iter(unmapped))
+            .await?;
+        Some(Ok(match sources::failures(&self.control).get(source) {
+            Some(why) => format!("stopped: {why}"),
+            None => "restarting from the saved state".into(),
+        }))
     }
 
     /// `None` if the daemon stops first, here and below.
@@ -184,6 +206,12 @@ impl Reloader {
 
     /// Starts the waiting sources that have their mapping and their listener by now.
     async fn retry(&mut self) -> Option<()> {
+        let dir = &self.config.daemon.state_dir;
+        let due = self.waiting.iter().filter(|source| !source_lock::is_held(dir, source));
+        let due: BTreeSet<SourceKey> = due.cloned().collect();
+        if due.is_empty() {
+            return Some(());
+        }
         let (running, workers) = (self.config.clone(), self.workers.clone());
         let acquired = on_thread(move || {
             let mut config = Config::clone(&running);
@@ -193,9 +221,8 @@ impl Reloader {
             Ok((Arc::new(config), failed))
         });
         let (config, failed) = acquired.await.ok()?;
-        let ready: Vec<_> =
-            self.waiting.iter().filter(|it| !failed.contains_key(*it)).cloned().collect();
-        for (source, why) in failed.into_iter().filter(|(it, _)| self.waiting.contains(it)) {
+        let ready: Vec<_> = due.iter().filter(|it| !failed.contains_key(*it)).cloned().collect();
+        for (source, why) in failed.into_iter().filter(|(it, _)| due.contains(it)) {
             sources::fail_again(&self.control, &source, why);
         }
         if !ready.is_empty() {
@@ -248,16 +275,17 @@ impl Reloader {
     /// sources. Returns those that did not drain in time.
     async fn replace(
         &mut self,
-        config: Arc<Config>,
+        mut config: Arc<Config>,
         clusters: BTreeSet<Arc<str>>,
         (stopped, started): (Vec<SourceKey>, BTreeSet<SourceKey>),
-        unmapped: Causes,
+        mut failed: Causes,
     ) -> Option<Vec<SourceKey>> {
         let control = self.control.clone();
         let ran_elsewhere = |key: &str| control.group.iter().any(|it| it.ignores_accept_gap(key));
         self.accept_gap.retain(|source| self.waiting.contains(source) && !ran_elsewhere(source));
         self.stop(&stopped).await?;
         self.waiting.retain(|source| !stopped.contains(source));
+        let locked = follow_commands(Arc::make_mut(&mut config), &started, &mut failed);
 
         for key in &clusters {
             let plan = config.clusters.get(key);
@@ -271,7 +299,8 @@ impl Reloader {
         }
         let timed_out = control.stopping_sources.take_timed_out();
         let conflicts = control.destinations.borrow_mut().reload(&config, &start.files, &started);
-        start.failed.extend(unmapped.into_iter().chain(conflicts.clone()));
+        start.failed.extend(failed.into_iter().chain(conflicts.clone()));
+        start.locked = locked;
         control.advisor.replace(Advisor::new(&config));
         control.security.replace(SecurityFindings::new(&config, control.clock.now()));
         start.apply(&control, &config, &mut self.workers.lock());
@@ -331,7 +360,7 @@ impl Reloader {
                 failed.extend(started.iter().map(|source| (source.clone(), why.clone())));
                 Default::default()
             });
-            Start { files, imports, accept_gap: accept_gap.clone(), failed }
+            Start { files, imports, accept_gap: accept_gap.clone(), failed, ..Start::default() }
         });
         let lent = work.clone();
         // The old sources have stopped, so without a thread this one has to block.
@@ -366,6 +395,20 @@ fn compare(old: &Config, mut new: Config, failed: &Causes) -> Result<Change, Str
     let retried = difference.unchanged.extract_if(.., |source| failed.contains_key(source));
     difference.changed.extend(retried.map(|source| (source, Vec::new())));
     Ok(Change { config: Arc::new(new), difference, unmapped })
+}
+
+/// Gives these sources the direction that a failback has saved, and returns those that a command
+/// has locked. It must precede the reading of their state.
+pub(crate) fn follow_commands(
+    config: &mut Config,
+    sources: &BTreeSet<SourceKey>,
+    failed: &mut Causes,
+) -> BTreeSet<SourceKey> {
+    let locked = sources.iter().filter(|it| source_lock::is_held(&config.daemon.state_dir, it));
+    let locked = locked.cloned().collect();
+    let unreadable = |it: &SourceKey| Some((it.clone(), config.update_direction(it).err()?));
+    failed.extend(sources.iter().filter_map(unreadable));
+    locked
 }
 
 /// The durable state of these sources, after their imports. Blocks.

@@ -7,7 +7,7 @@ use super::group::{SharedPlan, marker};
 use super::import::Imports;
 use super::placement::{Placement, first_routed, first_topics};
 use super::saved::{mirror_start_with, routed_start};
-use super::{Control, FeedHome, RoutedSource, provisioning};
+use super::{Control, FeedHome, RoutedSource, provisioning, source_lock};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
 use crate::shard::driver::clock::wall;
@@ -29,6 +29,8 @@ pub(super) struct Start {
     pub accept_gap: Vec<SourceKey>,
     /// The sources that cannot start for a cause other than their state.
     pub failed: BTreeMap<SourceKey, String>,
+    /// The sources whose lock a command held before `files` were read.
+    pub locked: BTreeSet<SourceKey>,
 }
 
 /// Why a source does not start.
@@ -133,6 +135,10 @@ impl Start {
         source: &str,
         unreadable: Reason,
     ) -> Result<(), Failure> {
+        if self.locked.contains(source) {
+            let file = source_lock::path(control.state_dir.path(), source);
+            return Err((reason::STATE_LOCKED, format!("a command holds {}", file.display())));
+        }
         self.check(source, unreadable)?;
         marker::refuse(control.state_dir.path(), source).map_err(|why| (reason::STATE_SHARED, why))
     }
@@ -188,9 +194,11 @@ pub(super) fn failures(control: &Control) -> BTreeMap<SourceKey, String> {
 
 /// Those of them whose cause is not their state.
 pub(super) fn not_started(control: &Control) -> BTreeSet<SourceKey> {
-    let findings = control.source_findings().into_iter();
-    let failed = findings.filter(|it| it.condition.reason == reason::START_FAILED.code);
-    failed.map(|finding| finding.source).collect()
+    control.source_findings().into_iter().filter(may_pass).map(|it| it.source).collect()
+}
+
+pub(super) fn may_pass(finding: &SourceFinding) -> bool {
+    [reason::START_FAILED.code, reason::STATE_LOCKED.code].contains(&finding.condition.reason)
 }
 
 /// Shows the latest cause for which a routed source does not start.
@@ -204,8 +212,8 @@ pub(super) fn fail_again(control: &Control, key: &SourceKey, why: String) {
 }
 
 pub(super) fn is_failure(finding: &SourceFinding) -> bool {
-    let reasons = [reason::STATE_UNREADABLE, reason::START_FAILED, reason::STATE_SHARED];
-    reasons.iter().any(|reason| reason.code == finding.condition.reason)
+    let reasons = [reason::STATE_UNREADABLE, reason::STATE_SHARED];
+    may_pass(finding) || reasons.iter().any(|reason| reason.code == finding.condition.reason)
 }
 
 pub(super) fn finding(

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
-use crate::batch::SourceKey;
+use crate::batch::{Direction, SourceKey};
 use crate::statefile::control::TopicPair;
 
 /// Whether a mirror's configuration has a topic. etcd also keeps the records of former ones.
@@ -56,6 +56,8 @@ pub(crate) struct Offer {
     topics: Option<Topics>,
     /// A new owner finds a mirror's progress in the destination's log. In balanced mode it cannot.
     pub is_exact: bool,
+    /// What a failback has saved in `state_dir`. The group adopts it with the state.
+    pub direction: Option<Direction>,
     local: LocalState,
     since: Revision,
     pub(super) stage: Stage,
@@ -81,6 +83,7 @@ impl Offer {
             digest,
             topics,
             is_exact: true,
+            direction: None,
             local,
             since: 0,
             stage: Stage::Idle,
@@ -183,7 +186,8 @@ impl Offer {
     fn first_header(&self, view: &View, home: &str, may_begin: bool) -> Option<Header> {
         let LocalState::Own(_, hold) = &self.local else { return None };
         if self.has_state() {
-            return Some(Header { moving: Some(home.to_owned()), edits: 0, hold: hold.clone() });
+            let (moving, direction) = (Some(home.to_owned()), self.direction.clone());
+            return Some(Header { moving, direction, hold: hold.clone(), ..Header::default() });
         }
         let mut offers = view.members.values().filter_map(|it| it.sources.get(&self.source));
         (may_begin && !offers.any(|it| it.has_state)).then(Header::default)

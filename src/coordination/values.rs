@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::store::Revision;
-use crate::batch::SourceKey;
+use crate::batch::{Direction, SourceKey};
 
 /// What a daemon says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +54,12 @@ pub(crate) struct Header {
     /// Grows when a command takes the source's lock. Members then read the state again.
     pub edits: u64,
     pub hold: Hold,
+    /// The direction that a failback has given a mirror.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direction: Option<Direction>,
+    /// The direction that a failback will give it, as of the last cutover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failback: Option<Direction>,
 }
 
 /// What an operator has ordered for a source on all members.

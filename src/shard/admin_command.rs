@@ -90,7 +90,43 @@ impl fmt::Debug for AdminRequest {
     }
 }
 
-/// A request for a table's snapshot, which the released [`Action`] cannot carry.
+/// The commands that the released [`Action`] cannot carry.
+pub(crate) enum SourceCommand {
+    Snapshot(SnapshotCommand),
+    Reopen(ReopenCommand),
+}
+
+/// Stops a source, and starts it from its saved state unless a command has locked that.
+pub(crate) struct ReopenCommand {
+    pub source: SourceKey,
+    pub purpose: Reopen,
+    pub reply: Box<dyn FnOnce(Answer) + Send>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reopen {
+    /// A command has taken the source's lock.
+    Lock,
+    /// It has ended. A source that runs by now is left alone.
+    Unlock,
+    /// A capture continues after the changes that the database no longer has.
+    AcceptGap,
+    /// The group has given a mirror another direction.
+    Reverse,
+}
+
+impl Reopen {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Reopen::Lock => "lock",
+            Reopen::Unlock => "unlock",
+            Reopen::AcceptGap => "accept-gap",
+            Reopen::Reverse => "reverse",
+        }
+    }
+}
+
+/// A request for a table's snapshot.
 pub(crate) struct SnapshotCommand {
     pub source: SourceKey,
     pub request: SnapshotRequest,

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::Failure;
 use super::mirror::Mirror;
+use crate::batch::Direction;
 use crate::cli::shared_source::SharedSource;
 use crate::cli::{Exit, statedir};
 use crate::control::cut_over::Pauses;
@@ -82,10 +83,13 @@ impl Mirror for GroupMirror<'_> {
     }
 
     /// The header comes first, because a marker alone would stop one member only.
-    fn stop_for_good(&mut self) -> Result<(), Failure> {
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
         let hold = Hold::CutOver(home(self.dir));
-        self.source.set_header(|header| Some(Header { hold: hold.clone(), ..header }))?;
-        let marked = Pauses::new(self.dir, &FileFaults::default()).set_cut_over(&self.source.key);
+        self.source.set_header(|header| {
+            Some(Header { hold: hold.clone(), failback: failback.cloned(), ..header })
+        })?;
+        let marked =
+            Pauses::new(self.dir, &FileFaults::default()).set_cut_over(&self.source.key, failback);
         marked.map_err(|error| self.failed(&error))
     }
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::group::GroupMirror;
 use super::{CutoverArgs, Failure};
+use crate::batch::Direction;
 use crate::cli::Exit;
 use crate::cli::remote::SourceHandle;
 use crate::cli::shared_source::SharedSource;
@@ -38,7 +39,7 @@ pub(super) trait Mirror {
     fn resume(&mut self) -> Result<(), Failure>;
 
     /// The source must be paused, so that a release that does not know the marker stops too.
-    fn stop_for_good(&mut self) -> Result<(), Failure>;
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure>;
 }
 
 pub(super) fn open<'a>(
@@ -148,8 +149,8 @@ impl Mirror for LocalMirror<'_> {
         }
     }
 
-    fn stop_for_good(&mut self) -> Result<(), Failure> {
-        self.markers().set_cut_over(self.key).map_err(|error| self.failed(error))
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
+        self.markers().set_cut_over(self.key, failback).map_err(|error| self.failed(error))
     }
 }
 

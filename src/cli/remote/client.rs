@@ -25,6 +25,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A partition with full histories of gaps and changes takes about 10 KiB of the status.
 const MAX_REPLY_BYTES: u64 = 128 << 20;
 
+pub(super) const UNDER_WAY: &str =
+    "the command is still under way; `tidegate status` shows its result";
+
 pub(super) struct Client {
     agent: Agent,
     target: Target,
@@ -192,10 +195,7 @@ impl Client {
             },
             (400 | 403 | 413 | 422, Ok(why)) => Error::usage(why.to_string()),
             (409 | 500, Ok(why)) => Error::Other(Exit::Findings, why.to_string()),
-            (504, Ok(_)) => Error::Other(
-                Exit::Findings,
-                "the command is still under way; `tidegate status` shows its result".to_owned(),
-            ),
+            (504, Ok(_)) => Error::Other(Exit::Findings, UNDER_WAY.to_owned()),
             (503, Ok(why)) => Error::Unreachable(format!("{address} is unavailable: {why}")),
             // A reverse proxy answers like this while the daemon is down.
             (502..=504, Err(_)) => {

@@ -36,6 +36,17 @@ pub(in crate::cli) struct SourceArgs {
     pub json: bool,
 }
 
+/// The arguments of `restart`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RestartArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Resume a capture although Postgres no longer has some changes or a table was renamed, and
+    /// record the missing changes as a gap
+    #[arg(long)]
+    pub accept_gap: bool,
+}
+
 /// The arguments of `snapshot`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -100,7 +111,7 @@ pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
             "resume" => !now.is_paused(),
             _ => !now.condition.is(Status::Error) || now.condition.since != before.condition.since,
         })?;
-    if command == "restart" && before.is_paused() {
+    if ["restart", "accept-gap"].contains(&command) && before.is_paused() {
         report::complain(&format!("{} stays paused until `tidegate resume`", args.source));
     }
     Ok(exit)

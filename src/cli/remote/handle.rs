@@ -1,13 +1,16 @@
 //! A running daemon, for commands that also work without one.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::Error;
-use super::client::Client;
+use super::client::{Client, UNDER_WAY};
 use super::target::TargetArgs;
 use crate::cli::Exit;
+use crate::status::Status;
+use crate::status::reason::STATE_LOCKED;
 
 /// The exit code, and a text that ends with the fix.
 type Failure = (Exit, String);
@@ -39,6 +42,28 @@ impl SourceHandle {
         let sources = status.get_mut("sources").and_then(Value::as_array_mut);
         let own = sources.into_iter().flatten().find(|source| source["key"] == self.key);
         Ok(own.map(Value::take).unwrap_or_default())
+    }
+
+    /// Whether the daemon has the source, and it is neither paused nor stopped.
+    pub fn is_running(&self) -> Result<bool, Failure> {
+        let (report, _) = self.client.status(None).map_err(failure)?;
+        Ok(report.source(&self.key).is_ok_and(|source| {
+            let is_stopped = [Status::Stopped, Status::Error].map(|it| source.condition.is(it));
+            let is_locked = *source.condition.reason == *STATE_LOCKED.code;
+            !(is_stopped.contains(&true) || is_locked || source.is_paused())
+        }))
+    }
+
+    /// Repeats a command that outlasts its request, until it has ended or `limit` has passed.
+    pub fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure> {
+        let started = Instant::now();
+        loop {
+            let is_last = started.elapsed() > limit;
+            match self.command(command) {
+                Err((_, why)) if why == UNDER_WAY && !is_last => {}
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Sends a command without a body.

@@ -46,7 +46,7 @@ pub(super) enum RemoteCommand {
     /// Resume a paused source at the same position
     Resume(commands::SourceArgs),
     /// Restart a source from its saved positions, also after an error
-    Restart(commands::SourceArgs),
+    Restart(commands::RestartArgs),
     /// Make a running daemon apply its changed configuration file, as SIGHUP does
     Reload(reload::ReloadArgs),
     /// Make a Postgres capture send the existing rows of a table
@@ -62,7 +62,8 @@ impl RemoteCommand {
             Self::Top(args) => top::run(args),
             Self::Pause(args) => commands::run(args, "pause"),
             Self::Resume(args) => commands::run(args, "resume"),
-            Self::Restart(args) => commands::run(args, "restart"),
+            Self::Restart(args) if args.accept_gap => commands::run(&args.source, "accept-gap"),
+            Self::Restart(args) => commands::run(&args.source, "restart"),
             Self::Reload(args) => reload::run(args),
             Self::Snapshot(args) => commands::snapshot(args),
             Self::AbandonBatch(args) => commands::abandon(args),

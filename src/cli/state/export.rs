@@ -137,8 +137,8 @@ impl Export<'_> {
             Ok(Header { moving: Some(home(self.dir)), ..header })
         })?;
         if let Some(all) = self.remaining(&source)? {
-            let hold = source.header().map(|it| it.hold.clone()).unwrap_or_default();
-            self.write_files(&key, all, &hold).map_err(|error| self.failed(&error))?;
+            let header = source.header().cloned().unwrap_or_default();
+            self.write_files(&key, all, &header).map_err(|error| self.failed(&error))?;
         }
         // This also makes an earlier removal durable.
         marker::remove(self.dir, &key).map_err(|error| self.failed(&error))?;
@@ -148,7 +148,7 @@ impl Export<'_> {
         Ok(source.set_header(|_| None)?)
     }
 
-    fn write_files(&self, source: &SourceKey, all: Record, hold: &Hold) -> io::Result<()> {
+    fn write_files(&self, source: &SourceKey, all: Record, header: &Header) -> io::Result<()> {
         let cache = self.local.of(source);
         set_aside(&cache).map_err(|(_, error)| error)?;
         if cache.controlled().next().is_some() {
@@ -163,11 +163,13 @@ impl Export<'_> {
             import::mark(self.dir, source)?;
         }
         let markers = Pauses::new(self.dir, &self.faults);
-        markers.set_paused(source, *hold != Hold::None)?;
-        match hold {
-            Hold::CutOver(_) => markers.set_cut_over(source),
-            _ => Ok(()),
-        }
+        markers.set_paused(source, header.hold != Hold::None)?;
+        let is_cut_over = matches!(header.hold, Hold::CutOver(_));
+        header
+            .direction
+            .iter()
+            .try_for_each(|it| markers.set_direction(source, it, is_cut_over))?;
+        if is_cut_over { markers.set_cut_over(source, header.failback.as_ref()) } else { Ok(()) }
     }
 
     fn failed(&self, error: &io::Error) -> Failure {

@@ -12,24 +12,28 @@
 //! partitions then start as new, so the rebuild fails unless that start would stop them
 //! (`check_refused`).
 
+pub(crate) mod failback;
 mod look;
 mod outcome;
 mod tail;
 
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
 
 use self::look::Wanted;
-use self::outcome::Outcome;
+use self::outcome::{Kind, Outcome};
 use self::tail::Tail;
 use super::forget::{self, Selection};
-use super::{Stop, ask, control, report, set_aside, shared};
-use crate::batch::SourceKey;
+use super::shared::SetAside;
+use super::store::{Store, written_direction};
+use super::{Stop, ask, control, lock_local, report, set_aside, shared};
+use crate::batch::{Direction, SourceKey};
 use crate::cli::Exit;
+use crate::cli::saved_state::load_config;
 use crate::cli::shared_source::SharedSource;
-use crate::cli::statedir::StateDir;
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions};
 use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
@@ -66,38 +70,24 @@ pub struct RebuildArgs {
     pub json: bool,
 }
 
-/// The place of the source's state, whose lock the command holds.
-enum Store<'a> {
-    Directory(StateDir),
-    Etcd(Box<SharedSource<'a>>),
-}
-
-impl<'a> Store<'a> {
-    /// Also returns the files of all sources that are in the same place.
-    fn lock(plan: &'a Config, args: &RebuildArgs) -> Result<(Store<'a>, StateFiles), Stop> {
-        let Some(mut source) = SharedSource::open(plan, &args.source)? else {
-            let dir = StateDir::open(&plan.daemon.state_dir)?;
-            let files = dir.read()?;
-            return Ok((Store::Directory(dir), files));
-        };
-        let is_enough = |source: &SharedSource<'_>| match args.topic {
-            Some(_) => source.require_complete(),
-            None => Ok(()),
-        };
-        // The members are not stopped for a command that is refused.
-        is_enough(&source)?;
-        check_files(&source.files(), args)?;
-        source.lock("state rebuild")?;
-        is_enough(&source)?;
-        let files = source.files();
-        Ok((Store::Etcd(Box::new(source)), files))
-    }
-
-    /// The keys of the source, if etcd has lost some of them.
-    fn incomplete(&self) -> Option<String> {
-        let Store::Etcd(source) = self else { return None };
-        source.require_complete().is_err().then(|| keys_name(source))
-    }
+/// Also returns the files of all sources that are in the same place.
+fn lock<'a>(plan: &'a Config, args: &'a RebuildArgs) -> Result<(Store<'a>, StateFiles), Stop> {
+    let Some(mut source) = SharedSource::open(plan, &args.source)? else {
+        let source = lock_local(plan, &args.source, &args.config)?;
+        let files = source.read()?;
+        return Ok((Store::Directory(Box::new(source)), files));
+    };
+    let is_enough = |source: &SharedSource<'_>| match args.topic {
+        Some(_) => source.require_complete(),
+        None => Ok(()),
+    };
+    // The members are not stopped for a command that is refused.
+    is_enough(&source)?;
+    check_files(&source.files(), args)?;
+    source.lock("state rebuild")?;
+    is_enough(&source)?;
+    let files = source.files();
+    Ok((Store::Etcd(Box::new(source)), files))
 }
 
 fn keys_name(source: &SharedSource<'_>) -> String {
@@ -111,51 +101,132 @@ pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
         let message = "--accept-tail with an offset does not say of which topic: add --topic";
         return Err(Stop::Other(Exit::Usage, message.to_owned()));
     }
-    let plan = Config::load(&args.config).map_err(Stop::Config)?;
+    let mut plan = load_config(&args.config).map_err(Stop::Config)?;
+    let written = match args.topic {
+        Some(_) => None,
+        None => written_direction(&args.config, &plan, &args.source)?,
+    };
+    written.iter().for_each(|direction| plan.set_direction(&args.source, direction));
     let (index, source) = source_of(&plan, args)?;
     let source = &look::with_discovered(&plan, source, args.topic.as_deref()).map_err(peer)?;
     check_topic(source, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
     let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
-    let (store, all) = Store::lock(&plan, args)?;
-    // A plan that cannot start must not block a rebuild. The daemon moves entries between shards
-    // when it starts.
-    let shards = Sizing::plan(&plan, &all).map_or(1, |sizing| sizing.shards());
-    let placement = Placement::of(&plan, shards);
-    let files = all.of(&source.key);
-    check_files(&files, args)?;
-    let selection = args.topic.as_deref();
-    let selection = selection.map(|topic| Selection { topic, partition: args.partition });
-    let saved = newest_feeds(files.usable());
-    let skips_new = is_auto && selection.is_none();
-    let wanted = Wanted { source, selection, accept, saved: &saved, skips_new, quiet: args.json };
-    let looked = look::look(&plan, wanted).map_err(peer)?;
+    let (store, all) = lock(&plan, args)?;
+    check_files(&all.of(&source.key), args)?;
+    let decided = Decided::new(&plan, (index, source), &all, args, accept)?;
+    conclude(args, (&plan, source), store, &decided, written.as_ref())
+}
 
-    let now = wall().0;
-    let mut outcomes = Vec::new();
-    for mut looked in looked {
-        let Some(topic) = source.topics.get(looked.topic) else { continue };
-        let partition = looked.partition;
-        let is_it = |feed: &&FeedState| {
-            (&feed.upstream, &feed.downstream) == (&topic.upstream, &topic.downstream)
-                && Some(feed.partition) == partition
-        };
-        let saved = saved.iter().find(is_it);
-        if is_auto {
-            outcome::accept_agreed(&mut looked);
+/// A rebuild that has written nothing yet.
+struct Decided {
+    /// The files of the source.
+    files: StateFiles,
+    outcomes: Vec<Outcome>,
+    /// The files to write.
+    states: Vec<SourceState>,
+}
+
+impl Decided {
+    /// Queries the clusters. `index` is the source's place among the mirrors.
+    fn new(
+        plan: &Config,
+        (index, source): (usize, &MirrorPlan),
+        all: &StateFiles,
+        args: &RebuildArgs,
+        accept: &BTreeMap<u32, u64>,
+    ) -> Result<Decided, Stop> {
+        // A plan that cannot start must not block a rebuild. The daemon moves entries between
+        // shards when it starts.
+        let shards = Sizing::plan(plan, all).map_or(1, |sizing| sizing.shards());
+        let (placement, files) = (Placement::of(plan, shards), all.of(&source.key));
+        let selection = args.topic.as_deref();
+        let selection = selection.map(|topic| Selection { topic, partition: args.partition });
+        let saved = newest_feeds(files.usable());
+        let is_auto = args.accept_tail == [Tail::AUTO];
+        let (skips_new, quiet) = (is_auto && selection.is_none(), args.json);
+        let wanted = Wanted { source, selection, accept, saved: &saved, skips_new, quiet };
+        let looked = look::look(plan, wanted).map_err(peer)?;
+
+        let (now, mut outcomes) = (wall().0, Vec::new());
+        for mut looked in looked {
+            let Some(topic) = source.topics.get(looked.topic) else { continue };
+            let partition = looked.partition;
+            let is_it = |feed: &&FeedState| {
+                (&feed.upstream, &feed.downstream) == (&topic.upstream, &topic.downstream)
+                    && Some(feed.partition) == partition
+            };
+            let saved = saved.iter().find(is_it);
+            if is_auto {
+                outcome::accept_agreed(&mut looked);
+            }
+            outcomes.push(Outcome::of(looked, topic, saved, now));
         }
-        outcomes.push(Outcome::of(looked, topic, saved, now));
+        let first_topic = first_topics(plan).get(index).copied().unwrap_or(0);
+        let home = |entry: &FeedState| {
+            let topic = source.topics.iter().position(|topic| topic.upstream == entry.upstream);
+            placement.shard(first_topic + topic.unwrap_or(0), entry.partition)
+        };
+        let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
+        let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
+        let removed: Vec<_> = outcomes.iter().filter_map(Outcome::removed).collect();
+        forget::remove(&mut states, &files, &removed, now);
+        Ok(Decided { files, outcomes, states })
     }
-    let first_topic = first_topics(&plan).get(index).copied().unwrap_or(0);
-    let home = |entry: &FeedState| {
-        let topic = source.topics.iter().position(|topic| topic.upstream == entry.upstream);
-        placement.shard(first_topic + topic.unwrap_or(0), entry.partition)
-    };
-    let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
-    let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
-    let removed: Vec<_> = outcomes.iter().filter_map(Outcome::removed).collect();
-    forget::remove(&mut states, &files, &removed, now);
-    conclude(args, &plan, source, store, &files, &outcomes, &states)
+
+    /// Whether some partition was last copied in the direction of this rebuild.
+    fn is_of_this_direction(&self) -> bool {
+        let has_position =
+            |it: &&Outcome| matches!(it.kind, Kind::Found | Kind::Unchanged | Kind::Accepted);
+        self.outcomes
+            .iter()
+            .filter(has_position)
+            .any(|it| it.saved.is_some() && it.replaced.is_none())
+    }
+
+    fn broken(&self) -> Vec<FoundFile> {
+        self.files.iter().filter(|file| file.state.is_err()).cloned().collect()
+    }
+
+    /// A file that cannot be read, or the keys of the source if etcd has lost some of them.
+    fn lost(&self, store: &Store<'_>) -> Option<String> {
+        self.broken().into_iter().next().map(|file| file.file).or_else(|| match store {
+            Store::Etcd(source) => source.require_complete().is_err().then(|| keys_name(source)),
+            Store::Directory(_) => None,
+        })
+    }
+
+    /// Removes the marks and writes the positions. Returns what was written and set aside.
+    fn save(
+        &self,
+        plan: &Config,
+        source: &MirrorPlan,
+        store: &mut Store<'_>,
+    ) -> Result<(Vec<String>, SetAside), Stop> {
+        let (dir, Decided { files, outcomes, states, .. }) = (&plan.daemon.state_dir, self);
+        let rebuilt = outcomes.iter().filter(|outcome| outcome.is_change());
+        let topics: BTreeSet<_> = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
+        look::turn_around(plan, source, &topics).map_err(peer)?;
+        let is_reversed = outcomes.iter().any(|outcome| outcome.replaced.is_some());
+        Ok(match store {
+            Store::Directory(_) => {
+                if is_reversed {
+                    control::remember(dir, plan, files, &source.key)?;
+                }
+                let names = states.iter().map(|state| file_name(&state.source, state.shard));
+                (names.collect(), write_files(dir, files, &self.broken(), states)?)
+            }
+            Store::Etcd(source) => {
+                if is_reversed {
+                    shared::remember(plan, source)?;
+                }
+                let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
+                let removed = outcomes.iter().filter_map(Outcome::removed);
+                let aside = shared::rebuild(dir, source, entries, removed)?;
+                (Vec::from_iter((!topics.is_empty()).then(|| keys_name(source))), aside)
+            }
+        })
+    }
 }
 
 fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a MirrorPlan), Stop> {
@@ -266,71 +337,53 @@ fn rewrite(
 /// Prints the outcomes, asks for confirmation, checks the end offsets again and writes the files.
 fn conclude(
     args: &RebuildArgs,
-    plan: &Config,
-    source: &MirrorPlan,
-    store: Store<'_>,
-    files: &StateFiles,
-    outcomes: &[Outcome],
-    states: &[SourceState],
+    (plan, source): (&Config, &MirrorPlan),
+    mut store: Store<'_>,
+    decided: &Decided,
+    direction: Option<&Direction>,
 ) -> Result<Exit, Stop> {
+    let outcomes = &decided.outcomes;
     let refused = outcomes.iter().any(Outcome::is_refused);
     let exit = if refused { Exit::Findings } else { Exit::Ok };
     if !args.json {
         report::out(outcome::text(outcomes).trim_end());
     }
-    let broken: Vec<FoundFile> = files.iter().filter(|file| file.state.is_err()).cloned().collect();
-    let lost = broken.first().map(|file| file.file.clone()).or_else(|| store.incomplete());
-    if states.is_empty() && lost.is_none() {
+    let lost = decided.lost(&store);
+    if decided.states.is_empty() && lost.is_none() && direction.is_none() {
         tell(args, outcomes, &[], &[]);
         return Ok(exit);
     }
     check_refused(source, outcomes, lost.as_deref())?;
-    let mut lines: Vec<String> = broken.iter().map(to_go).collect();
+    let mut lines: Vec<String> = decided.broken().iter().map(to_go).collect();
+    lines.extend(direction.map(|it| format!("the source will copy {it}, as the file says")));
     if args.json {
         lines.extend(outcome::text(outcomes).lines().map(ToOwned::to_owned));
     }
-    let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
     let count = outcomes.iter().filter(|outcome| outcome.is_change()).count();
     let question = format!("Save these positions of {count} partitions of {:?}?", args.source);
     ask(args.yes, &question, &lines)?;
     check_ends(plan, source, outcomes)?;
-    let rebuilt = outcomes.iter().filter(|outcome| outcome.is_change());
-    let topics = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
-    look::turn_around(plan, source, &topics).map_err(peer)?;
-    let is_reversed = outcomes.iter().any(|outcome| outcome.replaced.is_some());
-    let (written, aside) = match store {
-        Store::Directory(dir) => {
-            if is_reversed {
-                control::remember(dir.path(), plan, files, &args.source)?;
-            }
-            let names = states.iter().map(|state| file_name(&state.source, state.shard));
-            (names.collect(), write_files(&dir, files, &broken, states)?)
-        }
-        Store::Etcd(mut source) => {
-            if is_reversed {
-                shared::remember(plan, &mut source)?;
-            }
-            let removed = outcomes.iter().filter_map(Outcome::removed);
-            let aside = shared::rebuild(&plan.daemon.state_dir, &mut source, entries, removed)?;
-            (Vec::from_iter((count > 0).then(|| keys_name(&source))), aside)
-        }
-    };
+    direction.map_or(Ok(()), |it| store.set_direction(&source.key, it))?;
+    let (written, aside) = decided.save(plan, source, &mut store)?;
+    if let Store::Etcd(source) = &mut store {
+        source.complete()?;
+    }
     tell(args, outcomes, &written, &aside);
     Ok(exit)
 }
 
 /// Returns the old and the new name of each unreadable file.
 fn write_files(
-    dir: &StateDir,
+    dir: &Path,
     files: &StateFiles,
     broken: &[FoundFile],
     states: &[SourceState],
-) -> Result<Vec<(String, String)>, Stop> {
+) -> Result<SetAside, Stop> {
     let aside = set_aside(broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
         Stop::Other(Exit::State, message)
     })?;
-    forget::write(dir.path(), files, states).map_err(|message| {
+    forget::write(dir, files, states).map_err(|message| {
         let moved: String =
             aside.iter().map(|(from, to)| format!("; {from} is now {to}")).collect();
         Stop::Other(Exit::State, format!("{message}{moved}"))

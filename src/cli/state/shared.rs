@@ -11,25 +11,27 @@ use serde_json::json;
 use super::control::remembering;
 use super::forget::{self, Selection};
 use super::{ResetArgs, Stop, ask, end_import, next_start, nothing_matches, tell_removed};
+use crate::batch::Direction;
 use crate::cli::shared_source::SharedSource;
 use crate::cli::{Exit, report, statedir};
 use crate::config::Config;
 use crate::control::control_file;
 use crate::coordination::store::Write;
-use crate::coordination::{Key, Record, Unit, record};
+use crate::coordination::{Header, Key, Record, Unit, record};
 use crate::shard::driver::clock::wall;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{FoundFile, file_name};
 use crate::statefile::{FeedState, StateFile, control};
 
 /// A key of etcd or a file, and the file that now has its content.
-type SetAside = Vec<(String, String)>;
+pub(super) type SetAside = Vec<(String, String)>;
 
 /// The members run until the operator has confirmed.
 pub(super) fn reset(
     args: &ResetArgs,
     plan: &Config,
     mut source: SharedSource<'_>,
+    direction: Option<Direction>,
 ) -> Result<Exit, Stop> {
     let dir = &plan.daemon.state_dir;
     statedir::check_directory(dir)?;
@@ -41,6 +43,9 @@ pub(super) fn reset(
     let question = format!("Forget the positions of {:?}, {count} key(s) in etcd?", args.source);
     ask(args.yes, &question, &[])?;
     source.lock("state reset")?;
+    if direction.is_some() {
+        source.set_header(|header| Some(Header { direction: direction.clone(), ..header }))?;
+    }
     let files = source.files();
     let mut units: Vec<Unit> = source.view.records_of(&source.key).map(|it| it.0.clone()).collect();
     let aside = keep_copy(dir, &source, &units)?;
@@ -147,7 +152,6 @@ pub(super) fn rebuild<'e>(
     let removed = removed.map(|old| Write::Delete(Key::State(record::of_entry(&source.key, old))));
     let writes = writes.chain(removed).collect();
     source.write(writes)?;
-    source.complete()?;
     Ok(aside)
 }
 

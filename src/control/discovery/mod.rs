@@ -21,7 +21,7 @@ use self::destinations::is_same_cluster;
 use self::listing::{Listing, Problem};
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
-use crate::config::selection::{NamePattern, Rename, Selection};
+use crate::config::selection::Selection;
 use crate::config::{MirrorPlan, TopicPlan};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::RequestError;
@@ -272,15 +272,9 @@ impl Discovery {
     /// Within one cluster, every name that the source can give a copy counts as one. That holds
     /// without saved state too, and after the original is gone.
     fn is_own_copy(&self, name: &TopicName, destinations: &mut Destinations) -> bool {
-        let can_give = |pattern: &NamePattern, rename: &Rename, name: &str| match rename {
-            Rename::Prefix(prefix) => {
-                name.strip_prefix(prefix.as_str()).is_some_and(|it| pattern.matches(it))
-            }
-            Rename::To(other) => other == name,
-        };
         let has_the_name = self.listing.selection.patterns.iter().any(|it| {
-            can_give(&it.pattern.stream, &it.stream, &name.stream)
-                && can_give(&it.pattern.topic, &it.topic, &name.topic)
+            it.stream.original(&it.pattern.stream, &name.stream).is_some()
+                && it.topic.original(&it.pattern.topic, &name.topic).is_some()
         });
         is_same_cluster(&self.plan.from, &self.plan.to)
             && (has_the_name || destinations.is_written_by(&self.plan, name))

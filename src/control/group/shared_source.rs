@@ -1,10 +1,12 @@
 //! A shared source on this member: how it is offered, started and stopped.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::marker;
-use crate::batch::SourceKey;
+use crate::batch::{Direction, SourceKey};
+use crate::config::direction::{self, Reversal};
 use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan};
 use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
@@ -12,6 +14,7 @@ use crate::control::saved::{SavedSource, refuse_routed_entries};
 use crate::control::sources::{self, Failure, RoutedStart};
 use crate::control::{Control, RoutedSource, provisioning};
 use crate::coordination::{Hold, LocalState, Offer, Record, Topics, View, record};
+use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::set_aside;
 use crate::statefile::StateFiles;
@@ -108,6 +111,7 @@ impl SharedSource {
         let mut offer = Offer::new(key.clone(), digest, topics, local);
         if let SharedPlan::Mirror(plan, ..) = &self.plan {
             offer.is_exact = plan.partitions == Partitions::Preserve;
+            offer.direction = direction::saved(dir, key)?;
         }
         Ok(offer)
     }
@@ -123,6 +127,16 @@ impl SharedSource {
             (reason::START_FAILED, format!("state_dir cannot be marked as a cache: {error}"))
         })?;
         let SharedPlan::Mirror(plan, options, place) = &self.plan else { return Ok(()) };
+        if let Some(wanted) = view.header(&self.key).and_then(|it| it.direction.as_ref()) {
+            self.save_direction(control, wanted).map_err(|error| {
+                (reason::START_FAILED, format!("state_dir cannot keep the direction: {error}"))
+            })?;
+            if Reversal::between(&direction::of(plan, options), wanted).is_some() {
+                let (source, reply) = (self.key.clone(), Box::new(drop));
+                control.requests.push(ReopenCommand { source, purpose: Reopen::Reverse, reply });
+                return Err((reason::STATE_LOCKED, format!("it starts again, to copy {wanted}")));
+            }
+        }
         let unreadable = |why| (reason::STATE_UNREADABLE, why);
         let all = record::join(&self.key, view.records_of(&self.key)).map_err(unreadable)?;
         let mut files = StateFiles::default();
@@ -135,6 +149,20 @@ impl SharedSource {
         control.mirrors.borrow_mut().push(source.clone());
         monoio::spawn(provisioning::run(control.clone(), source, saved, all.control));
         Ok(())
+    }
+
+    /// Keeps the group's direction where a reload and the commands on this machine look for it.
+    fn save_direction(&self, control: &Control, wanted: &Direction) -> std::io::Result<()> {
+        let dir = control.state_dir.path();
+        let markers = Pauses::new(dir, &control.faults);
+        let has_it =
+            |file: &Path| direction::read(file).is_ok_and(|it| it.as_ref() == Some(wanted));
+        let is_cut_over = matches!(self.hold, Hold::CutOver(_));
+        let is_marker_left = !is_cut_over && has_it(&markers.cutover_marker(&self.key));
+        if has_it(&direction::path(dir, &self.key)) && !is_marker_left {
+            return Ok(());
+        }
+        markers.set_direction(&self.key, wanted, is_cut_over)
     }
 
     fn mark(&mut self, control: &Control, is_superseded: bool) -> std::io::Result<()> {

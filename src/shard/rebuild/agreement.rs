@@ -62,7 +62,9 @@ pub(crate) fn agreed(
     };
     let at_last = |end| {
         let common_end = Some(map.downstream(own?.last?.offset)? + 1);
-        (seen.is_reversed && seen.has_last).then_some(Agreement {
+        // A rebuild that is repeated finds the destination's end where it has put the position.
+        let is_unchanged = map.downstream(known?) == Some(end);
+        ((seen.is_reversed || is_unchanged) && seen.has_last).then_some(Agreement {
             end,
             position: known?,
             common_end,

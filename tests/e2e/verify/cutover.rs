@@ -259,5 +259,7 @@ fn a_lost_upstream_is_reported_and_needs_force() {
     std::fs::remove_file(rig.home.state_dir().join("mirror.cutover")).unwrap();
     let TopicName { stream, topic } = &rig.topic;
     brokers.down.lose_tail(stream, topic, 0, 10).unwrap();
-    rig.says(&CUTOVER, 4, &["how much is missing is unknown", "lacks the last copy"]);
+    rig.says(&CUTOVER, 4, &["or topics after 20", "lacks the last copy"]);
+    std::fs::remove_file(rig.home.state_dir().join("mirror.seen")).unwrap();
+    rig.says(&CUTOVER, 4, &["how much is missing is unknown"]);
 }

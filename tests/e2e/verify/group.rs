@@ -19,7 +19,7 @@ fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// The same configuration with an empty `state_dir`.
-fn other_machine(rig: &Rig) -> Rig {
+pub fn other_machine(rig: &Rig) -> Rig {
     Rig {
         pair: rig.pair.clone(),
         home: Home::new(),

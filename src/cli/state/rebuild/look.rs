@@ -335,7 +335,8 @@ impl Links<'_> {
             let is_expired = seen.earliest.is_some_and(|earliest| earliest > last.offset);
             seen.has_changed = original != Some(last) && !is_expired;
             let at = same.map().downstream(last.offset).filter(|_| identity.is_of(same));
-            if let Some(at) = at.filter(|_| seen.is_reversed) {
+            let is_repeated = same.map().unshared().next().is_some();
+            if let Some(at) = at.filter(|_| seen.is_reversed || is_repeated) {
                 let place = (downstream, *partition);
                 let copy = self.message(Side::Destination, place, at).await?;
                 let first = self.message(Side::Destination, place, 0).await?;

@@ -4,7 +4,7 @@
 //!   log=PATH                         one line per operation: file, step, result, tab-separated
 //!   STEP:ACTION[:CONDITION]...
 //!     STEP       open | write | sync | close | rename | sync_dir | unlink | any (of these)
-//!                mark_look | mark | mark_sync | mark_remove | mark_sync_dir   of a pause's marker
+//!                mark_look | mark | mark_sync | mark_remove | mark_sync_dir | mark_rename
 //!     ACTION     eio | enospc | edquot | einval | erofs | eacces   fails with this error
 //!                pause=MS              waits first; the log has a line `pause` before the wait
 //!                short=BYTES           a write takes at most BYTES
@@ -27,7 +27,8 @@ pub const FAULTS_ENV: &str = "TIDEGATE_FAULT_FILES";
 
 const STEPS: [&str; 8] = ["open", "write", "sync", "close", "rename", "sync_dir", "unlink", "any"];
 /// The steps of a pause marker. Only errors can be injected into them.
-const MARKER_STEPS: [&str; 5] = ["mark_look", "mark", "mark_sync", "mark_remove", "mark_sync_dir"];
+const MARKER_STEPS: [&str; 6] =
+    ["mark_look", "mark", "mark_sync", "mark_remove", "mark_sync_dir", "mark_rename"];
 
 const ERRNOS: [(&str, i32); 6] = [
     ("eio", libc::EIO),

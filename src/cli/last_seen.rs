@@ -1,0 +1,213 @@
+//! What the daemon last saw of a mirror's upstream, so that a cutover can report the loss even
+//! after a restart.
+//!
+//! ```text
+//! <state_dir>/<source>.seen    a `LastSeen` as JSON
+//! ```
+//! No position depends on the file, so it is not synced, and one that cannot be read is ignored.
+#![allow(clippy::disallowed_methods, reason = "runs on a thread of its own, or in a command")]
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::admin::board::SourceOverview;
+use crate::batch::SourceKey;
+use crate::config::MirrorPlan;
+use crate::statefile::FeedState;
+use crate::statefile::store::MODE;
+use crate::status::Status;
+use crate::time::UnixMicros;
+
+/// The least time between two writes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LastSeen {
+    /// The key of the upstream cluster.
+    from: String,
+    /// `ends` count everything that upstream held at this time.
+    seen_at_us: Option<u64>,
+    offsets_synced_at_us: Option<u64>,
+    /// By stream, topic and partition.
+    ends: BTreeMap<String, BTreeMap<String, BTreeMap<u32, u64>>>,
+}
+
+fn path(dir: &Path, source: &str) -> PathBuf {
+    dir.join(format!("{source}.seen"))
+}
+
+impl LastSeen {
+    /// Empty unless the file is about the cluster `from`.
+    fn read(dir: &Path, source: &str, from: &str) -> LastSeen {
+        let file = Some(path(dir, source)).filter(|file| file.is_file());
+        let seen = file.and_then(|it| serde_json::from_slice::<LastSeen>(&fs::read(it).ok()?).ok());
+        let empty = || LastSeen { from: from.to_owned(), ..LastSeen::default() };
+        seen.filter(|it| it.from == from).unwrap_or_else(empty)
+    }
+
+    fn write(&self, file: &Path) -> io::Result<()> {
+        let temp = file.with_extension("seen.tmp");
+        _ = fs::remove_file(&temp);
+        let mut open = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&temp)?;
+        open.write_all(&serde_json::to_vec(self)?)?;
+        fs::rename(temp, file)
+    }
+
+    /// What the daemon has not seen in this run stays as it was.
+    fn update(&mut self, source: &SourceOverview) {
+        if source.lag_as_of.is_some() {
+            self.seen_at_us = source.lag_as_of;
+            self.ends.clear();
+        }
+        let synced_at = source.offsets.and_then(|it| it.completed_at);
+        self.offsets_synced_at_us = synced_at.or(self.offsets_synced_at_us);
+        for feed in source.feeds.iter().map(|it| &it.snapshot).filter(|it| it.knows_end) {
+            let topics = self.ends.entry(feed.upstream.stream.to_string()).or_default();
+            let ends = topics.entry(feed.upstream.topic.to_string()).or_default();
+            ends.insert(feed.partition, feed.upstream_end);
+        }
+    }
+
+    /// Adds what a source's object in `/status` lacks. The object is null without a daemon.
+    pub fn complete(status: &mut Value, dir: &Path, plan: &MirrorPlan, entries: &[&FeedState]) {
+        LastSeen::read(dir, &plan.key, &plan.from.key).add_to(status, entries);
+    }
+
+    fn add_to(&self, status: &mut Value, entries: &[&FeedState]) {
+        let text = |at| Value::from(UnixMicros(at).to_string());
+        let lacks_round = status["consumer_offsets"]["last_round"].is_null();
+        if let Some(at) = self.offsets_synced_at_us.filter(|_| lacks_round) {
+            status["consumer_offsets"]["last_round"] = text(at);
+        }
+        if self.ends.is_empty() || !status["totals"]["lag_as_of"].is_null() {
+            return;
+        }
+        // The position and the end of each partition.
+        let mut known: BTreeMap<(&str, &str, u64), [Option<u64>; 2]> = BTreeMap::new();
+        for (stream, topics) in &self.ends {
+            for (topic, ends) in topics {
+                let place = |partition: &u32| (&**stream, &**topic, u64::from(*partition));
+                known.extend(ends.iter().map(|(id, end)| (place(id), [None, Some(*end)])));
+            }
+        }
+        for FeedState { upstream, partition, position, .. } in entries {
+            let place = (&*upstream.stream, &*upstream.topic, u64::from(*partition));
+            known.entry(place).or_default()[0] = Some(*position);
+        }
+        for feed in status["feeds"].as_array().into_iter().flatten() {
+            let name = |part: &str| feed["upstream"][part].as_str().unwrap_or_default();
+            let place = (name("stream"), name("topic"), feed["partition"].as_u64().unwrap_or(0));
+            let [position, end] = known.entry(place).or_default();
+            // A feed shows position 0 until it has resumed.
+            *position = feed["position"].as_u64().max(*position);
+            *end = feed["upstream_end"].as_u64().or(*end);
+        }
+        let written = known.into_iter().filter(|(_, [_, end])| *end != Some(0));
+        let feeds = written.map(|((stream, topic, partition), [position, end])| {
+            let upstream = json!({"stream": stream, "topic": topic});
+            json!({"upstream": upstream, "partition": partition, "position": position,
+                   "upstream_end": end})
+        });
+        let feeds: Value = feeds.collect();
+        status["feeds"] = feeds;
+        status["totals"]["lag_as_of"] = self.seen_at_us.map(text).into();
+    }
+}
+
+/// Keeps the files of a daemon's mirrors up to date, without blocking its control thread.
+pub(super) struct Recorder {
+    dir: PathBuf,
+    /// What each mirror has seen, and what its file has.
+    mirrors: BTreeMap<SourceKey, (LastSeen, LastSeen)>,
+    due: Instant,
+    writer: Option<JoinHandle<()>>,
+}
+
+impl Recorder {
+    pub fn new(dir: &Path) -> Recorder {
+        Recorder {
+            dir: dir.to_owned(),
+            mirrors: BTreeMap::new(),
+            due: Instant::now(),
+            writer: None,
+        }
+    }
+
+    pub fn update(&mut self, sources: &[SourceOverview], is_draining: bool) {
+        let is_busy = self.writer.as_ref().is_some_and(|it| !it.is_finished());
+        if !is_draining && (is_busy || Instant::now() < self.due) {
+            return;
+        }
+        self.due = Instant::now() + INTERVAL;
+        let mut files = Vec::new();
+        for source in sources.iter().filter(|it| it.info.is_mirror() && !it.feeds.is_empty()) {
+            let (key, from) = (&source.info.key, &*source.info.from);
+            if self.mirrors.get(key).is_none_or(|(seen, _)| seen.from != from) {
+                let saved = LastSeen::read(&self.dir, key, from);
+                self.mirrors.insert(key.clone(), (saved.clone(), saved));
+            }
+            let Some((seen, saved)) = self.mirrors.get_mut(key) else { continue };
+            seen.update(source);
+            // The times alone are not worth a write while the mirror runs and nothing arrives.
+            let is_running = source.condition.status == Status::Running;
+            if !is_draining && (seen.ends != saved.ends || (!is_running && seen != saved)) {
+                *saved = seen.clone();
+                files.push((path(&self.dir, key), seen.clone()));
+            }
+        }
+        if !files.is_empty() {
+            let thread = std::thread::Builder::new().name("tidegate-seen".into());
+            self.writer = thread.spawn(move || write_all(files)).ok();
+        }
+    }
+
+    /// Writes what is left, when the daemon has stopped.
+    pub fn finish(&mut self) {
+        _ = self.writer.take().map(JoinHandle::join);
+        let changed = self.mirrors.iter().filter(|(_, (seen, saved))| seen != saved);
+        write_all(changed.map(|(key, it)| (path(&self.dir, key), it.0.clone())).collect());
+    }
+}
+
+/// The saves of the positions report a directory that cannot be written.
+fn write_all(files: Vec<(PathBuf, LastSeen)>) {
+    for (file, seen) in files {
+        if let Err(error) = seen.write(&file) {
+            tracing::debug!(file = %file.display(), %error, "the last ends were not saved");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::TopicName;
+
+    #[test]
+    fn the_golden_file_completes_the_status_of_its_own_direction() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
+        let seen = LastSeen::read(&dir, "v1", "east");
+        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(path(&dir, "v1")).unwrap());
+        assert!(LastSeen::read(&dir, "v1", "west").ends.is_empty());
+
+        let name = TopicName::new("s", "t");
+        let entry =
+            |id| FeedState { position: 7, ..FeedState::fresh(name.clone(), name.clone(), id) };
+        let mut status = Value::Null;
+        seen.add_to(&mut status, &[&entry(0), &entry(3)]);
+        let feeds = status["feeds"].as_array().unwrap().iter();
+        let feeds = feeds.map(|it| json!([it["partition"], it["position"], it["upstream_end"]]));
+        assert_eq!(feeds.collect::<Value>(), json!([[0, 7, 30], [2, null, 5], [3, 7, null]]));
+        assert!(status["totals"]["lag_as_of"].as_str().unwrap().starts_with("2023-11-14T22:13:20"));
+        assert!(status["consumer_offsets"]["last_round"].is_string());
+    }
+}

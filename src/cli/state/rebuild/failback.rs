@@ -1,0 +1,243 @@
+//! `tidegate failback`: reverses a mirror that was cut over, so that the old primary follows the
+//! new one.
+//!
+//! ```text
+//! lock ─▶ rebuild, reversed ─▶ old primary quiet ─▶ positions ─▶ direction, no marker ─▶ unlock
+//!         └────────────── the source stays cut over ──────────┘ commit
+//! ```
+//! The cutover has recorded the direction to take, and the commit is one write. So a command that
+//! is repeated, wherever it ended, never reverses the mirror twice.
+
+mod summary;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use self::summary::{Obstacle, Progress, Summary, Uncopied};
+use super::outcome::Outcome;
+use super::{Decided, RebuildArgs, Tail, check_ends, check_files, check_refused, look, peer};
+use crate::batch::Direction;
+use crate::cli::clusters::in_parallel;
+use crate::cli::local_source::LocalSource;
+use crate::cli::remote::SourceHandle;
+use crate::cli::shared_source::SharedSource;
+use crate::cli::state::Stop;
+use crate::cli::state::store::{Standing, Store};
+use crate::cli::{Exit, report, statedir, verify};
+use crate::config::{Config, MirrorPlan, OnNonemptyDestination, direction, value};
+use crate::statefile::StateFiles;
+
+/// How long the member on this machine may take to learn the direction, and between two looks.
+const MEMBER_LIMIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Arguments of `tidegate failback`.
+#[derive(Debug, Args)]
+pub(crate) struct FailbackArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// The mirror that was cut over
+    #[arg(long, value_name = "NAME")]
+    source: String,
+    /// Compare the clusters and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Reverse the mirror although the clusters do not agree on some partitions, which stay stopped
+    #[arg(long)]
+    force: bool,
+    /// How long the old primary must not have grown
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
+    quiet_period: Duration,
+    /// The daemon's admin interface, if the configuration does not tell: HOST:PORT, a URL or
+    /// unix:/path
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<String>,
+    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Runs the command and reports.
+pub(crate) fn run(args: &FailbackArgs) -> Exit {
+    let mut summary = Summary::new(&args.source, args.dry_run);
+    match perform(args, &mut summary) {
+        Ok(()) => {}
+        Err(Stop::Config(errors)) => return report::fail_config(args.json, &errors),
+        Err(Stop::Other(exit, why)) => summary.failure = Some((exit, why)),
+    }
+    report::out(&if args.json { summary.json().to_string() } else { summary.text() });
+    summary.exit()
+}
+
+fn perform(args: &FailbackArgs, summary: &mut Summary) -> Result<(), Stop> {
+    let key = args.source.as_str();
+    // The other sources may already be written for the direction to come.
+    let config = load(args, |dir| {
+        let standing = Standing::read(dir, key, None).map_err(|(_, why)| why)?;
+        Ok(standing.failback.or(standing.direction))
+    })?;
+    verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
+    let (dir, shared) = (&config.daemon.state_dir, SharedSource::open(&config, key)?);
+    let standing = Standing::read(dir, key, shared.as_ref().and_then(SharedSource::header))?;
+    if !standing.is_cut_over {
+        summary.handle_not_cut_over(standing.direction);
+        return Ok(());
+    }
+    let current = standing.direction.clone().or_else(|| config.direction(key));
+    let wanted = standing.failback.clone().or(current.map(|it| it.reversed()));
+    let config = &load(args, |_| Ok(wanted.clone()))?;
+    let wanted = config.direction(key).expect("the source is a mirror");
+    summary.direction = Some(wanted.clone());
+
+    let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
+    let all = match &store {
+        Some(store) if Standing::read(dir, key, store.header())? != standing => {
+            let why = "another command has changed the source meanwhile; run this one again";
+            return Err(Stop::Other(Exit::State, why.to_owned()));
+        }
+        Some(Store::Directory(source)) => source.read()?,
+        Some(Store::Etcd(source)) => source.files(),
+        None => verify::read_state(config, key)?.0,
+    };
+    let (source, decided) = compare(args, config, &all, summary)?;
+    if standing.failback.is_none() && decided.is_of_this_direction() {
+        let why = format!(
+            "the saved positions are those of a copy {wanted}, so from and to have been swapped \
+             since the cutover; swap them back, and run this command again"
+        );
+        return Err(Stop::Other(Exit::Usage, why));
+    }
+    std::thread::sleep(args.quiet_period);
+    match check_ends(config, &source, &decided.outcomes) {
+        Err(Stop::Other(Exit::Findings, why)) => summary.obstacles.push((Obstacle::Grows, why)),
+        checked => checked?,
+    }
+    let is_forced = |(it, _): &(Obstacle, _)| args.force && *it == Obstacle::NoAgreement;
+    let Some(mut store) = store.filter(|_| summary.obstacles.iter().all(is_forced)) else {
+        return Ok(());
+    };
+    check_refused(&source, &decided.outcomes, decided.lost(&store).as_deref())?;
+    check_stops(&source, &decided.outcomes)?;
+    store.begin_failback(key, &wanted)?;
+    summary.progress = Progress::Begun;
+    decided.save(config, &source, &mut store)?;
+    store.finish_failback(key)?;
+    summary.progress = Progress::Done;
+    summary.warnings.extend(await_daemon(dir, key, &wanted));
+    Ok(())
+}
+
+/// The configuration, with the source in the direction that `find` gives from `state_dir`.
+fn load(
+    args: &FailbackArgs,
+    find: impl Fn(&Path) -> Result<Option<Direction>, String>,
+) -> Result<Config, Stop> {
+    let find = |dir: &Path, key: &str| match key == args.source {
+        true => find(dir),
+        false => direction::saved(dir, key),
+    };
+    Config::load_with(&args.config, true, &find).map_err(Stop::Config)
+}
+
+fn lock<'a>(
+    args: &'a FailbackArgs,
+    config: &'a Config,
+    shared: Option<SharedSource<'a>>,
+) -> Result<Store<'a>, Stop> {
+    let Some(mut source) = shared else {
+        let (admin, token_file) = (args.admin.clone(), args.token_file.clone());
+        let connect = || SourceHandle::new(&args.source, &args.config, admin, token_file);
+        return Ok(Store::Directory(Box::new(LocalSource::lock(config, &args.source, connect)?)));
+    };
+    source.require_complete()?;
+    source.lock("failback")?;
+    source.require_complete()?;
+    Ok(Store::Etcd(Box::new(source)))
+}
+
+/// Does what `state rebuild --accept-tail auto` does before it saves. Also returns the source with
+/// every topic listed.
+fn compare(
+    args: &FailbackArgs,
+    config: &Config,
+    all: &StateFiles,
+    summary: &mut Summary,
+) -> Result<(MirrorPlan, Decided), Stop> {
+    let rebuild = RebuildArgs {
+        config: args.config.clone(),
+        source: args.source.clone(),
+        topic: None,
+        partition: None,
+        accept_tail: vec![Tail::AUTO],
+        yes: true,
+        json: args.json,
+    };
+    let (index, source) = super::source_of(config, &rebuild)?;
+    check_files(&all.of(&source.key), &rebuild)?;
+    let source = look::with_discovered(config, source, None).map_err(peer)?;
+    let decided = Decided::new(config, (index, &source), all, &rebuild, &Default::default())?;
+    summary.handle_outcomes(&decided.outcomes);
+    summary.uncopied.extend(never_copied(config, &source, &decided.outcomes)?);
+    Ok((source, decided))
+}
+
+/// The partitions of the old primary that the old direction selects, and that have no copy.
+fn never_copied(
+    config: &Config,
+    source: &MirrorPlan,
+    outcomes: &[Outcome],
+) -> Result<Vec<Uncopied>, Stop> {
+    let (mut old, key) = (config.clone(), &*source.key);
+    config.direction(key).iter().for_each(|it| old.set_direction(key, &it.reversed()));
+    let forward = verify::exact_mirror(&old, key).map_err(peer)?;
+    let forward = look::with_discovered(&old, forward, None).map_err(peer)?;
+    let found = in_parallel(&old, &forward, &forward.topics, async |clusters, topic| {
+        let (name, info) = (&topic.upstream, clusters.up.describe(&topic.upstream).await?);
+        let rows = info.iter().flat_map(|info| &info.partitions);
+        let is_copied = |id| outcomes.iter().any(|it| it.downstream == *name && it.partition == id);
+        let rows = rows.filter(|row| row.messages_count > 0 && !is_copied(Some(row.id)));
+        let uncopied = rows.map(|row| Uncopied {
+            topic: name.clone(),
+            partition: row.id,
+            offsets: row.end().saturating_sub(row.messages_count)..row.end(),
+        });
+        Ok(uncopied.collect::<Vec<_>>())
+    });
+    let found: Result<Vec<_>, _> = found.into_iter().collect();
+    Ok(found.map_err(|error| peer(error.to_string()))?.into_iter().flatten().collect())
+}
+
+/// A refused partition stops at its saved entry. Without one under its names it starts as new.
+fn check_stops(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
+    let is_new =
+        |it: &&Outcome| it.begins_anew() || (it.is_refused() && it.upstream != it.downstream);
+    let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
+    let Some(outcome) = outcomes.iter().find(is_new).filter(|_| appends) else { return Ok(()) };
+    let why = format!(
+        "with on_nonempty_destination = \"append\", {} would be copied again instead of staying \
+         stopped; set \"fail\", reload, and run this command again",
+        outcome.name()
+    );
+    Err(Stop::Other(Exit::Usage, why))
+}
+
+/// Waits until the commands that follow on this machine see the direction. Returns a warning.
+fn await_daemon(dir: &Path, key: &str, wanted: &Direction) -> Option<String> {
+    let started = Instant::now();
+    while statedir::holder(dir).is_some() {
+        if direction::saved(dir, key).is_ok_and(|saved| saved.as_ref() == Some(wanted)) {
+            return None;
+        }
+        if started.elapsed() > MEMBER_LIMIT {
+            return Some("the daemon has not followed yet; see `tidegate status`".to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Some("no daemon is seen on this state_dir; the copy needs one that runs".to_owned())
+}

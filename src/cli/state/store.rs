@@ -1,0 +1,121 @@
+//! The place of a source's state, for the commands that change it in either place.
+
+use std::path::Path;
+
+use super::Stop;
+use crate::batch::Direction;
+use crate::cli::Exit;
+use crate::cli::local_source::LocalSource;
+use crate::cli::saved_state::Failure;
+use crate::cli::shared_source::SharedSource;
+use crate::config::{Config, direction};
+use crate::control::cut_over::Pauses;
+use crate::control::group::home;
+use crate::coordination::{Header, Hold};
+use crate::shard::driver::files::FileFaults;
+
+/// The command holds the source's lock there.
+pub(super) enum Store<'a> {
+    Directory(Box<LocalSource<'a>>),
+    Etcd(Box<SharedSource<'a>>),
+}
+
+/// Where a mirror stands between cutovers and failbacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    pub is_cut_over: bool,
+    /// The direction that the last failback has saved.
+    pub direction: Option<Direction>,
+    /// The direction that a failback takes, if the cutover has recorded it.
+    pub failback: Option<Direction>,
+}
+
+impl Standing {
+    /// From `state_dir`, unless the source has a `header` in etcd. It needs no lock.
+    pub fn read(dir: &Path, key: &str, header: Option<&Header>) -> Result<Standing, Failure> {
+        let faults = FileFaults::default();
+        let markers = Pauses::new(dir, &faults);
+        let is_marked = markers.is_cut_over(key).map_err(|error| failed(dir, &error))?;
+        if let Some(Header { hold, direction, failback, .. }) = header.cloned() {
+            let is_cut_over = matches!(hold, Hold::CutOver(at) if is_marked || at != home(dir));
+            return Ok(Standing { is_cut_over, direction, failback });
+        }
+        let state = |why| (Exit::State, why);
+        Ok(Standing {
+            is_cut_over: is_marked,
+            direction: direction::saved(dir, key).map_err(state)?,
+            failback: direction::read(&markers.cutover_marker(key)).map_err(state)?,
+        })
+    }
+}
+
+/// The direction in the `file`, if a source that was cut over has the opposite one from an earlier
+/// failback. A reset or rebuild of all of it is then a failback by hand, which the file directs.
+pub(super) fn written_direction(
+    file: &Path,
+    plan: &Config,
+    key: &str,
+) -> Result<Option<Direction>, Stop> {
+    let shared = SharedSource::open(plan, key)?;
+    let header = shared.as_ref().and_then(SharedSource::header);
+    let standing = Standing::read(&plan.daemon.state_dir, key, header)?;
+    let Some(saved) = standing.direction.filter(|_| standing.is_cut_over) else { return Ok(None) };
+    let written = Config::load_with(file, false, &|_, _| Ok(None)).ok();
+    Ok(written.and_then(|it| it.direction(key)).filter(|it| it.from != saved.from))
+}
+
+/// Saves the result of [`written_direction`] in `state_dir`.
+pub(super) fn set_direction(dir: &Path, key: &str, to: &Direction) -> Result<(), Failure> {
+    let saved = Pauses::new(dir, &FileFaults::default()).set_direction(key, to, true);
+    saved.map_err(|error| failed(dir, &error))
+}
+
+impl Store<'_> {
+    pub fn header(&self) -> Option<&Header> {
+        let Store::Etcd(source) = self else { return None };
+        source.header()
+    }
+
+    /// The source stays cut over.
+    pub fn set_direction(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => set_direction(source.dir, key, to),
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { direction: Some(to.clone()), ..it }))
+            }
+        }
+    }
+
+    /// Records the direction of a failback before any position has it.
+    pub fn begin_failback(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => with_markers(source, |it| it.set_cut_over(key, Some(to))),
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { failback: Some(to.clone()), ..it }))
+            }
+        }
+    }
+
+    /// Ends the cutover and saves that direction, in one step. Returns without the lock.
+    pub fn finish_failback(self, key: &str) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => with_markers(&source, |it| it.fail_back(key)),
+            Store::Etcd(mut source) => source.set_header(|mut header| {
+                let direction = header.failback.take().or(header.direction.take());
+                Some(Header { hold: Hold::None, direction, ..header })
+            }),
+        }
+    }
+}
+
+fn with_markers(
+    source: &LocalSource<'_>,
+    change: impl FnOnce(Pauses<'_>) -> std::io::Result<()>,
+) -> Result<(), Failure> {
+    let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
+    change(Pauses::new(source.dir, &faults)).map_err(|error| failed(source.dir, &error))
+}
+
+fn failed(dir: &Path, error: &std::io::Error) -> Failure {
+    (Exit::State, format!("a marker in {}: {error}; run the same command again", dir.display()))
+}

@@ -1,0 +1,59 @@
+//! What the task that replaces sources is asked to do: reload, or reopen one source.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::os::unix::net::UnixStream;
+
+use super::{Control, source_lock};
+use crate::shard::admin_command::{Refused, Reopen, ReopenCommand};
+use crate::shard::driver::notify::Notify;
+use crate::shard::driver::wake::Listener;
+
+/// The most commands that may wait for the task.
+const MAX_WAITING: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Requests {
+    pub wants_reload: Cell<bool>,
+    reopens: RefCell<VecDeque<ReopenCommand>>,
+    pub wake: Notify,
+}
+
+impl Requests {
+    /// A task of its own reads the requests for a reload, because a timeout must not drop a read.
+    pub async fn listen(&self, signal: UnixStream) -> io::Result<()> {
+        let mut listener = Listener::new(signal)?;
+        while listener.heard().await {
+            self.wants_reload.set(true);
+            self.wake.notify();
+        }
+        Ok(())
+    }
+
+    /// Queues the command of an operator, or refuses it.
+    pub fn handle_reopen(&self, control: &Control, command: ReopenCommand) {
+        let (key, dir) = (&command.source, control.state_dir.path());
+        let conflict = |why: &str| Refused::Conflict(format!("source {key:?} {why}"));
+        let refusal = if self.reopens.borrow().len() >= MAX_WAITING {
+            Refused::Conflict("too many orders wait".into())
+        } else if control.group.as_ref().is_some_and(|group| group.has(key)) {
+            conflict("is shared by a group; see docs/coordination.md")
+        } else if command.purpose == Reopen::Lock && !source_lock::is_held(dir, key) {
+            conflict(&format!("is not locked in this daemon's state_dir, {}", dir.display()))
+        } else {
+            tracing::info!(source = %key, action = command.purpose.as_str(), "ordered");
+            return self.push(command);
+        };
+        (command.reply)(Err(refusal));
+    }
+
+    pub fn push(&self, command: ReopenCommand) {
+        self.reopens.borrow_mut().push_back(command);
+        self.wake.notify();
+    }
+
+    pub fn pop(&self) -> Option<ReopenCommand> {
+        self.reopens.borrow_mut().pop_front()
+    }
+}
