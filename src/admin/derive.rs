@@ -344,10 +344,12 @@ fn has_all_topics(source: &SourceOverview) -> bool {
         Some(topic) => !copied.contains(topic),
         None => finding.condition.reason == reason::TOO_MANY_TOPICS.code,
     };
+    let is_cut_over = |it: &&SourceFinding| it.condition.reason == reason::TOPIC_CUT_OVER.code;
+    let cut_over = source.findings.iter().filter(is_cut_over).count();
     let has_feeds = match &source.share {
         Some(share) if share.is_elsewhere() => false,
         Some(share) => share.topics >= source.info.topics && share.has_started(source),
-        None => topics.len() >= source.info.topics,
+        None => topics.len() + cut_over >= source.info.topics,
     };
     has_feeds && !source.findings.iter().any(lacks_a_topic)
 }

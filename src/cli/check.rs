@@ -40,7 +40,8 @@ pub struct CheckArgs {
 /// Checks and reports.
 pub fn run(args: &CheckArgs) -> Exit {
     let mut plan = match super::saved_state::load_config(&args.config) {
-        Ok(plan) => plan,
+        Ok(plan) if args.offline => plan,
+        Ok(plan) => super::saved_state::without_cut_over(plan),
         Err(errors) if args.json => {
             let findings = errors.findings().iter().map(report::config_json).collect();
             report::out(&report_json(args, findings, Vec::new()).to_string());

@@ -92,9 +92,11 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         if has_patterns(plan, listed) && (is_reached || selected.failure.is_none()) {
             findings.extend(selected.findings(listed));
         }
-        let unused = selected.unused();
+        let (unused, options) = (selected.unused(), plan.mirror_options(&listed.key));
         let is_known = |it: &FeedState| {
-            selected.failure.is_none() || listed.topics.iter().any(|of| of.upstream == it.upstream)
+            let is_listed = || listed.topics.iter().any(|of| of.upstream == it.upstream);
+            !options.selection.cut_over.contains(&it.upstream)
+                && (selected.failure.is_none() || is_listed())
         };
         saved
             .iter_mut()

@@ -16,6 +16,7 @@ mod offsets;
 mod stops;
 mod summary;
 mod survey;
+mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -27,11 +28,12 @@ use self::mirror::Mirror;
 use self::offsets::Offsets;
 use self::summary::{Missing, Obstacle, Summary, few};
 use self::survey::Survey;
+use self::topics::Subject;
 use super::clusters::ReadError;
 use super::last_seen::LastSeen;
 use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
-use super::{Exit, report, topics};
+use super::{Exit, report};
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
 use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
@@ -52,6 +54,12 @@ pub(super) struct CutoverArgs {
     /// The mirror to stop for good
     #[arg(long, value_name = "NAME")]
     source: String,
+    /// Stop only this upstream topic, and copy the others; repeatable
+    #[arg(long, value_name = "STREAM/TOPIC")]
+    topic: Vec<String>,
+    /// Copy the topics of --topic again
+    #[arg(long, requires = "topic", conflicts_with_all = ["dry_run", "force"])]
+    undo: bool,
     /// Run the checks and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -82,12 +90,22 @@ pub(super) fn run(args: &CutoverArgs) -> Exit {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    let source = verify::exact_mirror(&config, &args.source).map_err(|why| (Exit::Usage, why));
-    let (source, mirror) = match source.and_then(|it| Ok((it, mirror::open(&config, args)?))) {
-        Ok(both) => both,
-        Err((exit, why)) => return report::fail(args.json, exit, &why),
-    };
-    let summary = Summary { is_dry_run: args.dry_run, is_forced: args.force, ..Summary::default() };
+    run_with(&config, args).unwrap_or_else(|(exit, why)| report::fail(args.json, exit, &why))
+}
+
+fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
+    let usage = |why| (Exit::Usage, why);
+    let source = verify::exact_mirror(config, &args.source).map_err(usage)?;
+    let mut mirror = mirror::open(config, args)?;
+    if args.undo {
+        return topics::undo(args, &mut *mirror).map(|()| Exit::Ok);
+    }
+    let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
+    let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
+    let mut summary =
+        Summary { is_dry_run: args.dry_run, is_forced: args.force, ..Summary::default() };
+    summary.warnings.extend(warning);
+    summary.topics.clone_from(&args.topic);
     let topics = BTreeSet::new();
     let mut cutover = Cutover { args, config: &config, source, mirror, topics, summary };
     let failure = cutover.perform().err();
@@ -99,7 +117,7 @@ pub(super) fn run(args: &CutoverArgs) -> Exit {
         true => summary.json(&args.source).to_string(),
         false => summary.text(&args.source),
     });
-    summary.exit()
+    Ok(summary.exit())
 }
 
 struct Cutover<'a> {
@@ -116,7 +134,8 @@ impl Cutover<'_> {
     fn perform(&mut self) -> Result<(), Failure> {
         if self.mirror.is_cut_over()? {
             self.summary.is_cut_over = true;
-            self.summary.warnings.push("the source was cut over before".to_owned());
+            let what = if self.args.topic.is_empty() { "the source" } else { "each topic" };
+            self.summary.warnings.push(format!("{what} was cut over before"));
             self.survey()?;
             self.summary.obstacles.clear();
             return self.finish();
@@ -130,7 +149,8 @@ impl Cutover<'_> {
             // Without upstream, this is the operator's basis for --force.
             return if first.is_none() { self.check(None) } else { Ok(()) };
         }
-        let was_paused = self.mirror.is_paused()?;
+        let is_whole = self.args.topic.is_empty();
+        let was_paused = is_whole && self.mirror.is_paused()?;
         let stopped = self.stop(first.as_ref());
         if self.summary.is_cut_over {
             return self.finish();
@@ -138,8 +158,10 @@ impl Cutover<'_> {
         let resumed = if was_paused { Ok(()) } else { self.mirror.resume() };
         if was_paused || resumed.is_err() {
             let cause = resumed.err().map(|(_, why)| format!(" ({why})")).unwrap_or_default();
-            let why = format!("the source may be paused{cause}; `tidegate resume` continues it");
-            self.summary.warnings.push(why);
+            self.summary.warnings.push(match is_whole {
+                true => format!("the source may be paused{cause}; `tidegate resume` continues it"),
+                false => format!("the topics may be paused{cause}; --undo continues them"),
+            });
         }
         stopped
     }
@@ -163,6 +185,10 @@ impl Cutover<'_> {
             false => {
                 // The daemon finds the marker at this command, and no longer adds marks.
                 self.mirror.pause()?;
+                // The source's marker now covers every topic, and a failback must return them all.
+                if self.args.topic.is_empty() && !self.mirror.held_topics()?.is_empty() {
+                    self.mirror.hold_topics(&Default::default())?;
+                }
                 destination::remove_marks(self.config, &self.plan())
             }
         };
@@ -187,7 +213,7 @@ impl Cutover<'_> {
 
     fn read_state(&mut self) -> Result<(StateFiles, Saved), Failure> {
         let (files, mut saved) = verify::read_state(self.config, &self.source.key)?;
-        self.topics.extend(topics::saved(self.config, self.source, &files).topics);
+        self.topics.extend(super::topics::saved(self.config, self.source, &files).topics);
         saved.retain(|topic, _| self.topics.contains(topic));
         Ok((files, saved))
     }

@@ -54,7 +54,7 @@ struct Totals {
 
 pub(super) fn run(args: &PlanArgs) -> Exit {
     let config = match super::saved_state::load_config(&args.config) {
-        Ok(config) => config,
+        Ok(config) => super::saved_state::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
     let mirrors = match ask(&config, args.source.as_deref()) {

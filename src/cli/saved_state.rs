@@ -8,6 +8,7 @@ use super::statedir::{self, StateDirError};
 use crate::batch::SourceKey;
 use crate::config::{Config, ConfigErrors, CoordinationPlan};
 use crate::control::group::marker;
+use crate::control::held_topics;
 use crate::coordination::{Key, Record, View, record};
 use crate::statefile::StateFiles;
 use crate::statefile::format::FormatError;
@@ -93,6 +94,20 @@ pub(super) fn load_config(path: &Path) -> Result<Config, ConfigErrors> {
         }
     }
     Ok(config)
+}
+
+/// The configuration without the topics that `cutover --topic` has taken out of their mirrors. A
+/// list that cannot be read leaves nothing out.
+pub(super) fn without_cut_over(mut config: Config) -> Config {
+    let keys: Vec<SourceKey> = config.mirrors.iter().map(|plan| plan.key.clone()).collect();
+    let plan = config.coordination.as_ref().filter(|_| !keys.is_empty());
+    let view = plan.and_then(|plan| EtcdClient::connect(plan).ok()?.read().ok());
+    for key in keys {
+        let shared = view.as_ref().and_then(|view| Some(view.header(&key)?.topics.clone()));
+        let held = shared.or_else(|| held_topics::read(&config.daemon.state_dir, &key).ok());
+        super::topics::leave_out(&mut config, &key, &held.unwrap_or_default());
+    }
+    config
 }
 
 /// A machine that only runs commands for a group needs no `state_dir`.

@@ -13,6 +13,7 @@ use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
+use crate::control::held_topics;
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use crate::coordination::{Header, Hold, Key, View};
 use crate::shard::driver::files::FileFaults;
@@ -120,8 +121,9 @@ impl<'a> SharedSource<'a> {
         };
         // Each edit took a revision, so no lost header had this many.
         let edits = self.view.revision.unsigned_abs();
+        let topics = held_topics::read(dir, &self.key).map_err(|why| (Exit::State, why))?;
         let direction = direction::saved(dir, &self.key).map_err(|why| (Exit::State, why))?;
-        Ok(Header { moving: Some(self.holder(command)), edits, hold, direction, failback: None })
+        Ok(Header { moving: Some(self.holder(command)), edits, topics, hold, direction, failback: None })
     }
 
     fn holder(&self, command: &str) -> String {

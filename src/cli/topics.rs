@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use super::check_online::answer_of;
 use super::saved_state::SavedState;
+use crate::batch::SourceKey;
+use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 pub(crate) use crate::control::discovery::Refusal;
 use crate::control::discovery::{Destinations, Discovery, LIST_REPLY_LIMIT};
@@ -14,6 +16,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::link::Link;
 use crate::shard::pipeline::conns::look_up;
 use crate::statefile::StateFiles;
+use crate::statefile::held_topics::HeldTopics;
 use crate::statefile::inspect::newest_feeds;
 use crate::time::Now;
 
@@ -81,6 +84,26 @@ pub(crate) fn saved(config: &Config, plan: &MirrorPlan, files: &StateFiles) -> M
         all.topics.extend(discovery.topics().map(|(topic, _)| topic.clone()));
     }
     all
+}
+
+/// Changes which topics a mirror has, for the rest of a command.
+pub(super) fn edit(
+    config: &mut Config,
+    source: &SourceKey,
+    change: impl FnOnce(&mut MirrorPlan, &mut Selection),
+) {
+    if let Some(plan) = config.mirrors.iter_mut().find(|plan| plan.key == *source) {
+        let options = config.mirror_options.entry(source.clone()).or_default();
+        change(Arc::make_mut(plan), &mut Arc::make_mut(options).selection);
+    }
+}
+
+/// Leaves out the topics of a mirror that were cut over.
+pub(super) fn leave_out(config: &mut Config, source: &SourceKey, held: &HeldTopics) {
+    edit(config, source, |plan, selection| {
+        selection.cut_over = held.cut_over().cloned().collect();
+        plan.topics.retain(|topic| !selection.cut_over.contains(&topic.upstream));
+    });
 }
 
 fn resume(

@@ -81,7 +81,8 @@ fn share(text: &str) -> Result<f64, &'static str> {
 /// Runs the command and reports.
 pub(super) fn run(args: &VerifyArgs) -> Exit {
     let config = match super::saved_state::load_config(&args.config) {
-        Ok(config) => config,
+        Ok(config) if args.topic.is_some() => config,
+        Ok(config) => super::saved_state::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
     let sources = match verify_all(&config, args) {

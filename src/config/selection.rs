@@ -1,5 +1,6 @@
 //! The patterns by which an `iggy` source selects upstream topics, and the names of their copies.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -128,19 +129,23 @@ pub(crate) struct Selection {
     /// The entries of `include` that have a `*`, in the order of the file.
     pub patterns: Vec<Include>,
     pub exclude: Vec<TopicPattern>,
+    /// The topics that a command leaves out, because they were cut over.
+    pub cut_over: BTreeSet<TopicName>,
     /// The limit on the topics that the patterns add.
     pub max_topics: u32,
 }
 
 impl Default for Selection {
     fn default() -> Selection {
-        Selection { patterns: Vec::new(), exclude: Vec::new(), max_topics: DEFAULT_MAX_TOPICS }
+        let (patterns, exclude, cut_over) = Default::default();
+        Selection { patterns, exclude, cut_over, max_topics: DEFAULT_MAX_TOPICS }
     }
 }
 
 impl Selection {
     pub fn excludes(&self, upstream: &TopicName) -> bool {
-        self.exclude.iter().any(|pattern| pattern.matches(upstream))
+        self.cut_over.contains(upstream)
+            || self.exclude.iter().any(|pattern| pattern.matches(upstream))
     }
 
     /// The upstream topic that a pattern would copy to `downstream`.

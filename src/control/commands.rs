@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::group::Group;
 use super::pauses::Pauses;
 use super::stopping::POLL_INTERVAL;
-use super::{Control, FeedHome, RoutedSource};
+use super::{Control, FeedHome, RoutedSource, held_topics};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
 use crate::coordination::Hold;
@@ -131,14 +131,16 @@ impl AdminCommands {
             return self.apply_pause(control, source, true, Some(condition));
         }
         let pauses = markers(control);
-        match pauses.is_paused(source) {
+        let is_paused = pauses.is_paused(source);
+        let is_paused =
+            is_paused.map_err(|why| format!("{}: {why}", pauses.marker(source).display()));
+        match is_paused.and_then(|is_paused| hold_topics(control, source).map(|()| is_paused)) {
             Ok(false) => {}
             Ok(true) => {
                 tracing::info!(%source, "paused since before this start");
                 self.apply_pause(control, source, true, None);
             }
-            Err(error) => {
-                let detail = format!("{}: {error}", pauses.marker(source).display());
+            Err(detail) => {
                 tracing::warn!(%source, detail, "cannot see whether it is paused, so it rests");
                 let condition = condition(reason::PAUSE_UNKNOWN, detail, control.clock.now());
                 self.apply_pause(control, source, true, Some(condition));
@@ -154,6 +156,20 @@ impl AdminCommands {
             Some(SourceFinding { source: source.clone(), topic: None, condition })
         };
         self.paused.borrow().iter().filter_map(finding).collect()
+    }
+
+    /// A shard's report may be older than the end of a pause, which status must not show again.
+    pub fn hide_ended_pauses(&self, shards: &mut [ShardStatus], now: Now) {
+        let paused = self.paused.borrow();
+        for ShardStatus { shard, routed, .. } in shards {
+            let mirrors = shard.feeds.iter_mut().map(|it| (&it.source, &mut it.condition));
+            let routed = routed.iter_mut().map(|it| (&it.source, &mut it.condition));
+            for (source, shown) in mirrors.chain(routed) {
+                if shown.reason == reason::PAUSED.code && !paused.contains_key(source) {
+                    *shown = condition(reason::RESUMING, String::new(), now);
+                }
+            }
+        }
     }
 
     /// Follows the header of a shared source.
@@ -177,6 +193,9 @@ impl AdminCommands {
     }
 
     fn mark_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
+        // A pause is safe whatever the list says.
+        hold_topics(control, key)
+            .or_else(|why| paused.then_some(()).ok_or(Refused::Failed(why)))?;
         markers(control)
             .set_paused(key, paused)
             .map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
@@ -314,6 +333,12 @@ async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
             "etcd has not confirmed it; see the source's status, and repeat the command".into(),
         )),
     }
+}
+
+/// Applies the list of the topics that were cut over to a mirror that runs alone.
+fn hold_topics(control: &Control, key: &str) -> Result<(), String> {
+    let Some(mirror) = control.mirror(key) else { return Ok(()) };
+    held_topics::read(control.state_dir.path(), key).map(|held| mirror.hold_topics(control, held))
 }
 
 fn markers(control: &Control) -> Pauses<'_> {

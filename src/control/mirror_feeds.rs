@@ -40,6 +40,11 @@ impl MirrorFeeds {
         self.homes.range((topic, 0)..=(topic, u32::MAX)).map(|(_, home)| *home)
     }
 
+    /// The topic, shard and id of every feed.
+    pub fn all(&self) -> impl Iterator<Item = (usize, (u16, FeedId))> {
+        self.homes.iter().map(|((topic, _), home)| (*topic, *home))
+    }
+
     pub fn topic_of(&self, feed: FeedId) -> Option<usize> {
         self.places.get(&feed).map(|(topic, _)| *topic)
     }

@@ -21,6 +21,7 @@ pub(crate) mod cut_over;
 pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod group;
+pub(crate) mod held_topics;
 pub(crate) mod import;
 pub(crate) mod large_slot;
 mod machine;
@@ -354,7 +355,8 @@ impl Control {
     }
 
     fn publish(&self) {
-        let (statuses, now) = (self.shards.statuses(), self.clock.now());
+        let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
+        self.commands.hide_ended_pauses(&mut statuses, now);
         let mut findings = self.own_findings();
         findings.extend(self.group.iter().flat_map(|group| group.publish(self)));
         findings.extend(self.commands.pause_findings(&statuses, now));

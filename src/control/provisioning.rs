@@ -13,10 +13,10 @@ use super::group::partitions::{Change, Partition, Partitions};
 use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
-use super::{Control, FeedHome, control_file};
+use super::{Control, FeedHome, control_file, held_topics};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
-use crate::config::{MirrorOptions, MirrorPlan};
+use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
 use crate::control::provision::{
     NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side, reply_limit,
 };
@@ -31,6 +31,7 @@ use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{ControlState, whole_source};
+use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::statefile::{SourceState, format};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -60,6 +61,8 @@ pub(crate) struct Source {
     pub(super) offsets: Option<OffsetSync>,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
+    /// The topics that a cutover has taken out, and the findings about them.
+    held: RefCell<(HeldTopics, Vec<SourceFinding>)>,
     /// The task has sessions to log out before the process ends.
     pub(crate) needs_logout: Cell<bool>,
     backlogs: RefCell<Backlogs>,
@@ -89,6 +92,7 @@ impl Source {
             shared: None,
             listed_at: Cell::new(None),
             paused: Cell::new(false),
+            held: RefCell::default(),
             needs_logout: Cell::new(false),
             backlogs: RefCell::default(),
             poked: Notify::default(),
@@ -125,6 +129,40 @@ impl Source {
         self.update(|provisioner| provisioner.rest(now, paused));
     }
 
+    /// Stops copying these topics, and copies the others.
+    pub(super) fn hold_topics(&self, control: &Control, held: HeldTopics) {
+        let (now, old) = (control.clock.now(), self.held.borrow().0.clone());
+        if held == old {
+            return;
+        }
+        self.update(|machine| {
+            machine.hold(now, &held);
+            for (topic, (shard, id)) in self.feeds.borrow().all() {
+                let name = &machine.name(topic).upstream;
+                if held.of(name) != old.of(name) {
+                    control.shards.send(shard, Input::Mirror(id, MirrorEvent::Hold(held.of(name))));
+                }
+            }
+        });
+        let findings = held_topics::findings(&self.plan.key, &held, now);
+        self.held.replace((held, findings));
+    }
+
+    /// Takes the feeds of the topics that were cut over out of a report, where a finding stands for
+    /// them. Returns the partitions of all held topics.
+    fn hide_cut_over(&self, status: &mut ShardStatus) -> Vec<(TopicPlan, u32)> {
+        let (held, mut partitions) = (self.held.borrow(), Vec::new());
+        status.shard.feeds.retain(|feed| {
+            let hold = held.0.of(&feed.upstream).filter(|_| feed.source == self.plan.key);
+            let Some(hold) = hold else { return true };
+            let (upstream, downstream) = (feed.upstream.clone(), feed.downstream.clone());
+            partitions.push((TopicPlan { upstream, downstream }, feed.partition));
+            self.feeds.borrow_mut().handle_report(feed.id);
+            hold != TopicHold::CutOver
+        });
+        partitions
+    }
+
     pub(super) fn is_paused(&self) -> bool {
         self.paused.get()
     }
@@ -137,6 +175,7 @@ impl Source {
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
         let mut findings = self.findings.borrow().clone();
         findings.extend(self.machine.borrow().iter().flat_map(Provisioner::findings));
+        findings.extend_from_slice(&self.held.borrow().1);
         findings.extend(self.save_problem.borrow().clone());
         findings.extend(self.offsets.as_ref().and_then(|it| it.finding(&self.plan.key)));
         findings
@@ -253,8 +292,10 @@ impl Source {
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
         let standing = machine.standing_events(feed.topic).filter(|_| self.shared.is_some());
+        let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
+        let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
         let spec = machine.spec(feed, id, generation);
-        for event in recalled.into_iter().chain(standing) {
+        for event in recalled.into_iter().chain(standing).chain(hold) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);
@@ -272,6 +313,7 @@ impl Source {
     pub(super) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
+        let held = self.hide_cut_over(status);
         let (now, mut backlogs) = (control.clock.now(), self.backlogs.borrow_mut());
         let mut unstarted = backlogs.handle_unstarted(now, machine.unstarted());
         if backlogs.handle_status(now, &self.plan.key, status) {
@@ -290,7 +332,10 @@ impl Source {
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
         self.save_records(control, machine);
-        self.offsets.iter().for_each(|it| it.handle_status(&self.plan.key, status));
+        if let Some(offsets) = &self.offsets {
+            offsets.handle_status(&self.plan.key, status);
+            held.iter().for_each(|(topic, partition)| offsets.handle_released(topic, *partition));
+        }
         if !self.ending.is_set() {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
         }
@@ -354,6 +399,7 @@ pub(crate) async fn run(
     let (selection, known) = (&source.options.selection, (&saved.feeds[..], &file));
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
+    machine.hold(now, &source.held.borrow().0);
     *machine.sharing() = source.shared.is_some().then(Sharing::default);
     source.machine.replace(Some(machine));
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
@@ -418,6 +464,10 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     let Some(machine) = guard.as_mut() else { return NextCall::Sleep(Millis(u64::MAX)) };
     let now = control.clock.now();
     let deleted = machine.poll_listing(now, &mut control.destinations.borrow_mut());
+    if deleted.is_some() {
+        // The listing may have added a held topic.
+        machine.hold(now, &source.held.borrow().0);
+    }
     let next = machine.next_call(now);
     // One write serves all the upstream lookups in a row.
     let is_batched = matches!(next, NextCall::Ask { side: Side::Upstream, .. });

@@ -10,6 +10,7 @@ use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
 use crate::batch::{Direction, SourceKey};
 use crate::statefile::control::TopicPair;
+use crate::statefile::held_topics::HeldTopics;
 
 /// Whether a mirror's configuration has a topic. etcd also keeps the records of former ones.
 pub(crate) type Topics = Box<dyn Fn(&TopicPair) -> bool>;
@@ -59,6 +60,8 @@ pub(crate) struct Offer {
     /// What a failback has saved in `state_dir`. The group adopts it with the state.
     pub direction: Option<Direction>,
     local: LocalState,
+    /// The part of `local` that lists the topics which were cut over.
+    pub held_topics: HeldTopics,
     since: Revision,
     pub(super) stage: Stage,
     pub(super) is_withdrawn: bool,
@@ -85,6 +88,7 @@ impl Offer {
             is_exact: true,
             direction: None,
             local,
+            held_topics: HeldTopics::default(),
             since: 0,
             stage: Stage::Idle,
             is_withdrawn: false,
@@ -187,7 +191,8 @@ impl Offer {
         let LocalState::Own(_, hold) = &self.local else { return None };
         if self.has_state() {
             let (moving, direction) = (Some(home.to_owned()), self.direction.clone());
-            return Some(Header { moving, direction, hold: hold.clone(), ..Header::default() });
+            let (hold, topics) = (hold.clone(), self.held_topics.clone());
+            return Some(Header { moving, direction, hold, topics, ..Header::default() });
         }
         let mut offers = view.members.values().filter_map(|it| it.sources.get(&self.source));
         (may_begin && !offers.any(|it| it.has_state)).then(Header::default)

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::store::Revision;
 use crate::batch::{Direction, SourceKey};
+use crate::statefile::held_topics::HeldTopics;
 
 /// What a daemon says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +54,9 @@ pub(crate) struct Header {
     pub moving: Option<String>,
     /// Grows when a command takes the source's lock. Members then read the state again.
     pub edits: u64,
+    /// It changes only under the source's lock.
+    #[serde(skip_serializing_if = "HeldTopics::is_empty")]
+    pub topics: HeldTopics,
     pub hold: Hold,
     /// The direction that a failback has given a mirror.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -10,6 +10,7 @@ pub(crate) mod control;
 mod files;
 pub mod format;
 pub(crate) mod guarded;
+pub(crate) mod held_topics;
 pub mod inspect;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod model_disk;

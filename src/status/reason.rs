@@ -394,6 +394,14 @@ reasons! {
     CUT_OVER = Stopped "cut_over",
         "none is needed; to copy again, delete the file that the detail names, then resume the \
          source with `tidegate resume --config <config> <source>`";
+    /// `tidegate cutover --topic` has paused a topic for its last checks.
+    CUTTING_OVER = Stopped "cutting_over",
+        "let the cutover end; if it was interrupted, repeat it, or copy the topic again with \
+         `tidegate cutover --config <config> --source <source> --topic <topic> --undo`";
+    /// `tidegate cutover --topic` has stopped one topic for good.
+    TOPIC_CUT_OVER = Running "topic_cut_over",
+        "none is needed; to copy the topic again, run `tidegate cutover --config <config> --source \
+         <source> --topic <topic> --undo`";
     /// The pause marker file cannot be read.
     PAUSE_UNKNOWN = Error "pause_unknown",
         "make the marker file readable, then resume the source with `tidegate resume --config \

@@ -16,6 +16,7 @@ use crate::control::cut_over::Pauses;
 use crate::control::group::{home, marker};
 use crate::coordination::{Header, Hold};
 use crate::shard::driver::files::FileFaults;
+use crate::statefile::held_topics::HeldTopics;
 
 pub(super) struct GroupMirror<'a> {
     source: SharedSource<'a>,
@@ -59,6 +60,21 @@ impl Mirror for GroupMirror<'_> {
     /// The status of one member would leave out the partitions of the others.
     fn status(&self) -> Result<Option<Value>, Failure> {
         Ok(None)
+    }
+
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+        self.source.refresh()?;
+        Ok(self.source.header().map(|header| header.topics.clone()).unwrap_or_default())
+    }
+
+    /// The members read the list when they start the source again, at the end of the lock.
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+        if self.held_topics()? != *held {
+            self.pause()?;
+            self.source.set_header(|header| Some(Header { topics: held.clone(), ..header }))?;
+            self.source.unlock();
+        }
+        Ok(())
     }
 
     fn is_paused(&mut self) -> Result<bool, Failure> {

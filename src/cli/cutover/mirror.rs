@@ -8,15 +8,18 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::group::GroupMirror;
+use super::topics::keep_topics;
 use super::{CutoverArgs, Failure};
-use crate::batch::Direction;
+use crate::batch::{Direction, TopicName};
 use crate::cli::Exit;
 use crate::cli::remote::SourceHandle;
 use crate::cli::shared_source::SharedSource;
 use crate::cli::statedir::{self, StateDir, StateDirError};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
+use crate::control::held_topics;
 use crate::shard::driver::files::{FileFaults, LockError};
+use crate::statefile::held_topics::HeldTopics;
 
 /// How long a daemon may take to complete its sends and save, and the pause between two looks.
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
@@ -28,6 +31,11 @@ pub(super) trait Mirror {
 
     /// The source's object in the status of a daemon that runs all of it.
     fn status(&self) -> Result<Option<Value>, Failure>;
+
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure>;
+
+    /// Returns when these topics are not copied, and their acked positions are saved.
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure>;
 
     fn is_paused(&mut self) -> Result<bool, Failure>;
 
@@ -114,6 +122,20 @@ impl Mirror for LocalMirror<'_> {
         self.daemon.as_ref().map(SourceHandle::status).transpose()
     }
 
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+        held_topics::read(&self.config.daemon.state_dir, self.key).map_err(|why| (Exit::State, why))
+    }
+
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+        let written = held_topics::write(&self.config.daemon.state_dir, self.key, held);
+        written.map_err(|error| self.failed(error))?;
+        // The daemon reads the list at both commands, and this one changes nothing else.
+        let command = if self.is_paused()? { "pause" } else { "resume" };
+        let Some(daemon) = &self.daemon else { return Ok(()) };
+        daemon.command(command)?;
+        await_rest(daemon, |name| held.of(name).is_some())
+    }
+
     fn is_paused(&mut self) -> Result<bool, Failure> {
         self.markers().is_paused(self.key).map_err(|error| self.failed(error))
     }
@@ -131,15 +153,7 @@ impl Mirror for LocalMirror<'_> {
             let why = "the daemon that answers uses another state_dir than this configuration";
             return Err((Exit::Usage, why.to_owned()));
         }
-        let started = Instant::now();
-        while !is_at_rest(&daemon.status()?) {
-            if started.elapsed() > PAUSE_LIMIT {
-                let why = format!("the daemon has not paused and saved within {PAUSE_LIMIT:?}");
-                return Err((Exit::Findings, format!("{why}; see `tidegate status`")));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        await_rest(daemon, |_| true)
     }
 
     fn resume(&mut self) -> Result<(), Failure> {
@@ -151,6 +165,22 @@ impl Mirror for LocalMirror<'_> {
 
     fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
         self.markers().set_cut_over(self.key, failback).map_err(|error| self.failed(error))
+    }
+}
+
+fn await_rest(daemon: &SourceHandle, of: impl Fn(&TopicName) -> bool) -> Result<(), Failure> {
+    let started = Instant::now();
+    loop {
+        let mut status = daemon.status()?;
+        keep_topics(&mut status, &of);
+        if is_at_rest(&status) {
+            return Ok(());
+        }
+        if started.elapsed() > PAUSE_LIMIT {
+            let why = format!("the daemon has not paused and saved within {PAUSE_LIMIT:?}");
+            return Err((Exit::Findings, format!("{why}; see `tidegate status`")));
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -106,6 +106,8 @@ pub(super) fn few(names: &[String]) -> String {
 pub(super) struct Summary {
     pub is_dry_run: bool,
     pub is_forced: bool,
+    /// Those of `--topic`.
+    pub topics: Vec<String>,
     /// The marker is durable.
     pub is_cut_over: bool,
     /// With the exit code of a refusal, and what was seen and what to do.
@@ -185,7 +187,8 @@ impl Summary {
         let label = if self.is_forced { "forced: " } else { "refused: " };
         self.obstacles.values().for_each(|(_, why)| add(label, why));
         self.failure.iter().for_each(|(_, why)| add("error: ", why));
-        add("", self.result().1);
+        let only = if self.topics.is_empty() { String::new() } else { few(&self.topics) + ": " };
+        add(&only, self.result().1);
         lines.join("\n")
     }
 
@@ -194,6 +197,7 @@ impl Summary {
         let obstacles = obstacles.map(|(it, (_, why))| json!({"kind": it.as_str(), "detail": why}));
         json!({
             "source": source,
+            "topics": self.topics,
             "result": self.result().0,
             "dry_run": self.is_dry_run,
             "obstacles": obstacles.collect::<Vec<_>>(),

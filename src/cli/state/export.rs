@@ -23,7 +23,7 @@ use crate::cli::{Exit, report};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
 use crate::control::group::{home, marker};
-use crate::control::{control_file, import};
+use crate::control::{control_file, held_topics, import};
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Hold, Key, Record, record};
 use crate::shard::driver::clock::wall;
@@ -138,6 +138,7 @@ impl Export<'_> {
         })?;
         if let Some(all) = self.remaining(&source)? {
             let header = source.header().cloned().unwrap_or_default();
+            held_topics::write(self.dir, &key, &header.topics).map_err(|error| self.failed(&error))?;
             self.write_files(&key, all, &header).map_err(|error| self.failed(&error))?;
         }
         // This also makes an earlier removal durable.

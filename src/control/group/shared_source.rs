@@ -12,7 +12,7 @@ use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
 use crate::control::sources::{self, Failure, RoutedStart};
-use crate::control::{Control, RoutedSource, provisioning};
+use crate::control::{Control, RoutedSource, held_topics, provisioning};
 use crate::coordination::{Hold, LocalState, Offer, Record, Topics, View, record};
 use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
@@ -110,6 +110,7 @@ impl SharedSource {
         };
         let mut offer = Offer::new(key.clone(), digest, topics, local);
         if let SharedPlan::Mirror(plan, ..) = &self.plan {
+            offer.held_topics = held_topics::read(dir, key)?;
             offer.is_exact = plan.partitions == Partitions::Preserve;
             offer.direction = direction::saved(dir, key)?;
         }
@@ -146,6 +147,8 @@ impl SharedSource {
         let saved = SavedSource { feeds, generation: self.generation, ..SavedSource::default() };
         let source = provisioning::Source::new(plan.clone(), options.clone(), *place);
         let source = Rc::new(source.shared(self.generation));
+        let held = view.header(&self.key).map(|header| header.topics.clone());
+        source.hold_topics(control, held.unwrap_or_default());
         control.mirrors.borrow_mut().push(source.clone());
         monoio::spawn(provisioning::run(control.clone(), source, saved, all.control));
         Ok(())
@@ -176,7 +179,8 @@ impl SharedSource {
             );
         }
         marker::create(dir, &self.key)?;
-        // The source's header has taken over the pause.
+        // The source's header has taken over the pause and the list of topics.
+        held_topics::write(dir, &self.key, &Default::default())?;
         Pauses::new(dir, &control.faults).set_paused(&self.key, false)?;
         self.own_files = None;
         Ok(())

@@ -58,6 +58,7 @@ use crate::shard::mirror::history::deleted;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
+use crate::statefile::held_topics::HeldTopics;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -244,6 +245,7 @@ impl Provisioner {
         self.topics.values().filter_map(move |topic| {
             let info = topic.upstream.as_ref().filter(|info| {
                 topic.added.len() < info.partitions.len()
+                    && !topic.is_held
                     && !self.rounds.is_skipped(&topic.name)
                     && !self.deleted.contains_key(&topic.index)
             })?;
@@ -350,6 +352,7 @@ impl Provisioner {
             condition: condition.clone(),
         };
         let is_reported = |topic: &&Topic| match self.paused {
+            _ if topic.is_held => false,
             // A paused topic that has feeds is reported by them.
             Some(_) => topic.added.is_empty(),
             // So is a deleted one.
@@ -391,6 +394,15 @@ impl Provisioner {
         }
     }
 
+    /// Makes no request for these topics, and reports nothing about them.
+    pub(crate) fn hold(&mut self, now: Now, held: &HeldTopics) {
+        let is_held = |name: &TopicPlan| held.of(&name.upstream).is_some();
+        for (name, topic) in &mut self.topics {
+            topic.set_held(now.mono, is_held(name), self.asked.as_ref() == Some(name));
+        }
+        [&mut self.unseen, &mut self.fresh].into_iter().for_each(|it| it.retain(|it| !is_held(it)));
+    }
+
     /// Restarts the source, including the topics that have failed.
     pub fn begin_again(&mut self, now: Now) {
         self.rounds.links.iter_mut().for_each(|link| link.retry_at = now.mono);
@@ -402,10 +414,7 @@ impl Provisioner {
     fn look_again(&mut self, now: Now, of: impl Fn(Step) -> bool) {
         for topic in self.topics.values_mut() {
             if self.asked.as_ref() != Some(&topic.name) && of(topic.step) {
-                topic.changed = false;
-                topic.checks.forget();
-                topic.backoff.reset();
-                topic.go(Step::FindUpstream, now.mono);
+                topic.begin_again(now.mono);
             }
         }
     }
@@ -516,7 +525,7 @@ impl Provisioner {
 
     fn next_of_rounds(&mut self, now: Now) -> NextCall {
         let at = |topic: &Topic| match topic.step {
-            Step::Ended => Millis(u64::MAX),
+            step if step == Step::Ended || topic.is_held => Millis(u64::MAX),
             step => topic.due.max(topic.quiet_until).max(self.rounds.link(step.side()).retry_at),
         };
         let unseen = self.unseen.front().map(|key| &self.topics[key]);

@@ -32,6 +32,8 @@ pub(super) struct Topic {
     pub index: usize,
     /// A pattern has added the topic.
     pub is_discovered: bool,
+    /// A cutover has taken the topic out of the mirror, so it has no rounds.
+    pub is_held: bool,
     pub step: Step,
     pub due: Millis,
     /// No request is made before this time, because a change may still take effect.
@@ -145,6 +147,7 @@ impl Topic {
             name,
             index,
             is_discovered: false,
+            is_held: false,
             step: Step::FindUpstream,
             due: now.mono,
             quiet_until: Millis(0),
@@ -310,6 +313,20 @@ impl Topic {
 
     pub fn go(&mut self, step: Step, due: Millis) {
         (self.step, self.due) = (step, due);
+    }
+
+    /// The end of a hold begins a new round, which marks the copy again.
+    pub fn set_held(&mut self, now: Millis, is_held: bool, is_asked: bool) {
+        if std::mem::replace(&mut self.is_held, is_held) && !is_held && !is_asked {
+            self.begin_again(now);
+        }
+    }
+
+    pub fn begin_again(&mut self, now: Millis) {
+        self.changed = false;
+        self.checks.forget();
+        self.backoff.reset();
+        self.go(Step::FindUpstream, now);
     }
 
     /// Stops provisioning the topic until the operator restarts the source.

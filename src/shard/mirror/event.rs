@@ -2,6 +2,7 @@
 
 use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::control::Doubt;
+use crate::statefile::held_topics::TopicHold;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum MirrorEvent {
@@ -15,6 +16,8 @@ pub(crate) enum MirrorEvent {
     DestinationEnd(u64),
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
     UpstreamDeleted(bool),
+    /// Whether a cutover of the topic alone pauses the feed.
+    Hold(Option<TopicHold>),
     /// The source's policies, unless they are the defaults. They precede the feed.
     Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, connections: MaxConnections },
     /// The bytes per second that all feeds of the source on this shard may read together.

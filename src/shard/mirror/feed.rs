@@ -26,6 +26,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
 use crate::statefile::control::Doubt;
+use crate::statefile::held_topics::TopicHold;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
 
@@ -60,6 +61,7 @@ pub(crate) struct Feed {
     poller: Poller,
     durable_position: u64,
     findings: Findings,
+    hold: Option<TopicHold>,
 }
 
 impl Feed {
@@ -69,7 +71,7 @@ impl Feed {
         let durable_position = parts.ledger.position();
         let (poller, findings) = Default::default();
         let stage = Stage::Waiting;
-        Feed { stage, parts, resume, poller, durable_position, findings }
+        Feed { stage, parts, resume, poller, durable_position, findings, hold: None }
     }
 
     /// The entry for the state file, once the feed has a position.
@@ -119,7 +121,7 @@ impl Feed {
             Stage::Closing(generation) if ctx.lane.reached(generation) => self.end(ctx),
             Stage::Closing(_) | Stage::Ended => {}
             _ if ctx.draining => self.drain(ctx),
-            _ if ctx.paused => self.pause(ctx),
+            _ if ctx.paused || self.hold.is_some() => self.pause(ctx),
             Stage::Held(until) if ctx.now.mono < until => ctx.wake(Some(until)),
             Stage::Waiting | Stage::Held(_) | Stage::Paused => self.begin_resume(ctx, ctx.now.mono),
             Stage::Queued(since) => self.begin_resume(ctx, since),
@@ -177,11 +179,8 @@ impl Feed {
 
     /// Waits for the send in flight. The queue is kept meanwhile, because the pause may end first.
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
-        if self.stage == Stage::Paused {
-            return;
-        }
-        self.parts.report(ctx, reason::PAUSED, "");
-        if !self.parts.writer.is_waiting() {
+        self.parts.report(ctx, if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER }, "");
+        if self.stage != Stage::Paused && !self.parts.writer.is_waiting() {
             self.parts.ledger.pause(self.has_resumed());
             self.leave(ctx, Stage::Paused);
             self.forget_lag(self.parts.up);
@@ -468,6 +467,7 @@ impl Feed {
             MirrorEvent::DestinationEmpty => self.findings.is_empty = true,
             MirrorEvent::DestinationEnd(end) => self.findings.end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
+            MirrorEvent::Hold(hold) => self.hold = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
                 self.poller.ahead.max_connections = connections;
                 self.parts.bad.set_policy(on_bad_record);
@@ -535,8 +535,9 @@ impl Feed {
 
     /// The feed's source, and the time up to which its lag counts everything upstream.
     pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
-        // Nothing is appended to a deleted topic.
-        let for_ever = self.parts.history.is_deleted.then_some(Millis::NEVER);
+        // Nothing more is to be copied from a topic that was deleted or cut over.
+        let has_ended = self.parts.history.is_deleted || self.hold == Some(TopicHold::CutOver);
+        let for_ever = has_ended.then_some(Millis::NEVER);
         (&self.parts.plan.key, for_ever.or(self.parts.reader.end_as_of()))
     }
 

@@ -12,6 +12,10 @@ use tokio::sync::{OnceCell, watch};
 use super::connection::{self, within};
 use crate::config::CoordinationPlan;
 
+/// The URL that this process has last connected to. A command opens a client for each of its steps,
+/// and would otherwise wait for a silent endpoint every time.
+static LAST_CONNECTED: Mutex<String> = Mutex::new(String::new());
+
 /// The endpoints of a plan, and the one in use.
 pub(super) struct Endpoints(Mutex<Arc<Link>>);
 
@@ -28,7 +32,9 @@ pub(super) struct Link {
 impl Endpoints {
     /// A request may take a quarter of the lease, which leaves time to renew it elsewhere.
     pub fn new(plan: &Arc<CoordinationPlan>, min_timeout: Duration) -> Endpoints {
-        Endpoints(Mutex::new(Link::new(plan, 0, min_timeout.max(plan.lease / 4))))
+        let last = LAST_CONNECTED.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = plan.endpoints.iter().position(|url| *url == *last).unwrap_or(0);
+        Endpoints(Mutex::new(Link::new(plan, first, min_timeout.max(plan.lease / 4))))
     }
 
     pub fn current(&self) -> Arc<Link> {
@@ -54,7 +60,12 @@ impl Link {
 
     /// Connects and logs in at the first call.
     pub async fn client(&self) -> Result<Client, String> {
-        let open = || connection::open(&self.plan, &self.plan.endpoints[self.index], self.timeout);
+        let url = &self.plan.endpoints[self.index];
+        let open = || async move {
+            let client = connection::open(&self.plan, url, self.timeout).await?;
+            LAST_CONNECTED.lock().unwrap_or_else(PoisonError::into_inner).clone_from(url);
+            Ok(client)
+        };
         self.client.get_or_init(open).await.clone().map_err(|cause| self.fail(&cause))
     }
 

@@ -263,3 +263,88 @@ fn a_lost_upstream_is_reported_and_needs_force() {
     std::fs::remove_file(rig.home.state_dir().join("mirror.seen")).unwrap();
     rig.says(&CUTOVER, 4, &["how much is missing is unknown"]);
 }
+
+/// A second topic of the rig's stream, with one message.
+pub fn add_topic(rig: &Rig) -> TopicName {
+    let other = TopicName::new(&rig.topic.stream, "other");
+    rig.pair.up.create_topic(&other, 1);
+    rig.pair.up.append(&other, 0, &[Rig::message(0, 0)]);
+    other
+}
+
+/// Adds a message to both topics, and waits until the mirror has caught up.
+#[track_caller]
+pub fn assert_only_other_is_copied(rig: &Rig, other: &TopicName) {
+    let Pair { up, down } = &rig.pair;
+    let before = down.total(&rig.topic, rig.partitions);
+    for topic in [&rig.topic, other] {
+        up.append(topic, 0, &[Rig::message(0, up.end(topic, 0))]);
+    }
+    rig.says(&["status", "--wait-caught-up", "--timeout", "1m"], 0, &["topic_cut_over"]);
+    assert_eq!(down.end(other, 0), up.end(other, 0));
+    assert_eq!((down.total(&rig.topic, rig.partitions), is_marked(rig)), (before, false));
+}
+
+#[test]
+fn one_topic_is_cut_over_while_the_others_are_copied() {
+    let mut rig = Rig::new(&Pair::start(), 2, 10);
+    let (other, name) = (add_topic(&rig), rig.topic.to_string());
+    let config = rig.config.clone().topic(&other).source("sync_consumer_offsets", true);
+    rig.config = config.source("consumer_offsets_interval", "200ms");
+    let daemon = rig.mirror();
+    let [mut up, mut down] = [&rig.pair.up, &rig.pair.down].map(|it| Groups::at(&it.address()));
+    rig.says(&cutover(&["--topic", "no/such"]), 2, &["copies no topic \"no/such\""]);
+    rig.says(&cutover(&["--topic", &name, "--undo"]), 2, &["is not cut over"]);
+
+    // A refusal lets the topic continue.
+    down.join(&rig.topic, "billing");
+    up.commit(&rig.topic, "billing", 1, 4);
+    rig.says(&cutover(&["--topic", &name]), 4, &["refused"]);
+    source_reason(&daemon, "");
+    down.leave(&rig.topic, "billing");
+
+    let writer = Writer::start(rig.pair.up.clone(), &other, 1, 100, 1);
+    rig.says(&cutover(&["--topic", &name]), 0, &["20 messages compared", ": cut over"]);
+    writer.stop();
+    assert_eq!((markers(&rig), down.offset(&rig.topic, "billing", 1)), (vec![], Some(4)));
+    up.commit(&rig.topic, "billing", 1, 8);
+    assert_only_other_is_copied(&rig, &other);
+    daemon.kill();
+    let mut daemon = rig.start();
+    assert_only_other_is_copied(&rig, &other);
+    assert_eq!(down.offset(&rig.topic, "billing", 1), Some(4));
+    rig.says(&cutover(&["--topic", &name]), 0, &["was cut over before", "offsets 10 to 11"]);
+
+    rig.says(&cutover(&["--topic", &name, "--undo"]), 0, &["is undone"]);
+    rig.catch_up(&mut daemon);
+    eventually(LIMIT, "a new mark", || when(is_marked(&rig)));
+
+    // What the clients write at the destination is no difference.
+    rig.says(&cutover(&["--topic", &name]), 0, &[]);
+    rig.write(&*rig.pair.down, 0, 50..55);
+    for command in ["verify", "plan", "check"] {
+        let text = rig.says(&[command], 0, &[]);
+        assert!(!text.contains(&name), "{text}");
+    }
+    rig.says(&CUTOVER, 0, &["cut over before are left out", "mirror: cut over"]);
+    assert!(!rig.home.state_dir().join("mirror.topics").exists());
+}
+
+#[test]
+fn an_interrupted_or_unreadable_cutover_of_a_topic_copies_nothing() {
+    let rig = Rig::copied(&Pair::start(), 1, 10);
+    let (file, TopicName { stream, topic }) =
+        (rig.home.state_dir().join("mirror.topics"), &rig.topic);
+    rig.write(&*rig.pair.up, 0, 10..20);
+    std::fs::write(&file, "[{").unwrap();
+    let daemon = rig.start();
+    source_reason(&daemon, "pause_unknown");
+    let (code, text) = rig.run(&["resume", "mirror"]);
+    assert!(code != 0 && text.contains("mirror.topics"), "{text}");
+    let held = json!([{"stream": &**stream, "topic": &**topic, "hold": "cutting_over"}]);
+    std::fs::write(&file, held.to_string()).unwrap();
+    rig.says(&["resume", "mirror"], 0, &[]);
+    source_reason(&daemon, "cutting_over");
+    assert_eq!(rig.pair.down.end(&rig.topic, 0), 10);
+    rig.says(&cutover(&["--topic", &rig.topic.to_string()]), 0, &["20 messages compared"]);
+}

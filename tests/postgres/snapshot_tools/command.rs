@@ -46,9 +46,6 @@ fn the_command_sends_the_rows_that_it_names_and_refuses_what_cannot_be_done() {
     expect(&stage, &["pause", "shop"], 0, &[]);
     expect(&stage, &snapshot("shop", "a", &[]), 1, &["is paused"]);
     expect(&stage, &["resume", "shop"], 0, &[]);
-    // Status can still show the pause after `resume` has returned.
-    let is_paused = || tidegate(&stage, &["status", "shop"]).1.contains("(paused)");
-    eventually(limit(), "the end of the pause", || when(!is_paused()));
     expect(&stage, &WAIT, 0, &[]);
     assert_eq!(stage.got("rows").len(), 3, "a refused request sends nothing");
 }

@@ -31,7 +31,7 @@ pub(in crate::config) fn read(section: &Section<'_>, allows_patterns: bool) -> O
         read_pattern(entry, true)
     });
     let max_topics = section.count_or("max_topics", MOST_TOPICS, DEFAULT_MAX_TOPICS);
-    let selection = Selection { patterns: Vec::new(), exclude: exclude.collect(), max_topics };
+    let selection = Selection { exclude: exclude.collect(), max_topics, ..Selection::default() };
     let expected = "at least one { stream = …, topic = … }";
     section.require("include", expected, INCLUDE_EXAMPLE)?;
     let entries = section.table_array("include", INCLUDE_EXAMPLE)?;
