@@ -11,6 +11,7 @@ use super::STUCK_AFTER;
 use super::derive::Deriver;
 use super::group::Share;
 use super::ledger::{Change, Rates, Totals};
+use super::member_report::member_report;
 use super::reloads::Reloads;
 use super::runtime::RuntimeApi;
 use crate::batch::SourceKey;
@@ -25,6 +26,7 @@ use crate::status::advice::{Advisor, Names};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
+use crate::status::member_report::MemberReport;
 use crate::status::offsets::OffsetFigures;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
@@ -323,6 +325,12 @@ impl Board {
     /// The next view shows this group.
     pub(crate) fn set_group(&self, group: Arc<GroupStatus>) {
         self.lock().deriver.set_group(group);
+    }
+
+    /// Makes this member's report of the latest view.
+    pub(crate) fn reporter(&self) -> Box<dyn Fn() -> Option<(MemberReport, bool)>> {
+        let board = self.clone();
+        Box::new(move || member_report(&board.overview(), board.now()))
     }
 
     /// The next view lists the sources of `info`.

@@ -21,6 +21,7 @@ mod derive;
 mod group;
 mod lag;
 mod ledger;
+mod member_report;
 mod metrics;
 mod offsets;
 mod process;

@@ -15,6 +15,7 @@ use super::bottleneck::BottleneckReport;
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
+use super::member_report::group_view;
 use super::offsets::OffsetsReport;
 use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
@@ -134,6 +135,8 @@ pub(super) struct SourceReport {
     consumer_offsets: Option<OffsetsReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bottleneck: Option<BottleneckReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -215,6 +218,7 @@ struct StuckReport {
 
 /// The whole state of the daemon.
 pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
+    let with_group = |it| SourceReport { group: group_view(view, it, now), ..source_report(it) };
     StatusReport {
         daemon: DaemonReport {
             version: view.info.version,
@@ -227,7 +231,7 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
             last_reload: view.info.reloads.last(),
         },
         shards: view.shards.iter().map(|shard| shard_report(shard, now)).collect(),
-        sources: view.sources.iter().map(source_report).collect(),
+        sources: view.sources.iter().map(with_group).collect(),
         group: view.group.clone(),
     }
 }
@@ -288,11 +292,19 @@ fn shard_report(shard: &ShardView, now: Now) -> ShardReport {
 }
 
 pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
+    source_report_with(source, 0..source.feeds.len())
+}
+
+/// Lists only the feeds at these indexes.
+pub(super) fn source_report_with(
+    source: &SourceOverview,
+    feeds: impl Iterator<Item = usize>,
+) -> SourceReport {
     let mut feeds_by_status: BTreeMap<&'static str, usize> = BTreeMap::new();
     for feed in &source.feeds {
         *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
     }
-    let (advisor, feeds) = (&source.info.advisor, source.feeds.iter().enumerate());
+    let (advisor, feeds) = (&source.info.advisor, feeds.map(|at| (at, &source.feeds[at])));
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
     let mut capabilities = source.info.capabilities;
     capabilities.can_abandon |=
@@ -311,6 +323,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
         totals: totals_report(source),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
         bottleneck: source.bottleneck.map(BottleneckReport::from),
+        group: None,
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),

@@ -128,6 +128,7 @@ fn perform(
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
+        make_report: board.reporter(),
         publish_group: Box::new(move |group| board.set_group(group)),
         commands: Some(commands),
         source_commands: Some(requested),

@@ -123,7 +123,14 @@ impl<'a> SharedSource<'a> {
         let edits = self.view.revision.unsigned_abs();
         let topics = held_topics::read(dir, &self.key).map_err(|why| (Exit::State, why))?;
         let direction = direction::saved(dir, &self.key).map_err(|why| (Exit::State, why))?;
-        Ok(Header { moving: Some(self.holder(command)), edits, topics, hold, direction, failback: None })
+        Ok(Header {
+            moving: Some(self.holder(command)),
+            edits,
+            topics,
+            hold,
+            direction,
+            failback: None,
+        })
     }
 
     fn holder(&self, command: &str) -> String {

@@ -109,6 +109,7 @@ pub fn run(
         draining: Default::default(),
         publish,
         publish_group: Box::new(drop),
+        make_report: Box::new(|| None),
         commands,
         source_commands: None,
         accept_gap,

@@ -13,6 +13,8 @@ pub(crate) struct CaptureOptions {
     pub failover: bool,
     /// The prefixes of the logical messages to deliver.
     pub message_prefixes: Vec<String>,
+    /// The lease of the group that shares the capture. The member sets it.
+    pub lease: Option<std::time::Duration>,
 }
 
 impl CaptureOptions {
@@ -30,5 +32,6 @@ pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
         has_initial_snapshot: policy(section, "snapshot", &[("never", false), ("initial", true)]),
         failover: section.boolean_or("failover", false),
         message_prefixes: super::routing::prefixes::read(section),
+        lease: None,
     }
 }

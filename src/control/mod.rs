@@ -106,6 +106,7 @@ pub(crate) struct ControlOptions {
     pub publish: publisher::Publish,
     /// Called before `publish` when the group has changed.
     pub publish_group: PublishGroup,
+    pub make_report: group::reports::MakeReport,
     /// Commands of the admin interface, and the socket that signals them.
     pub commands: Option<(Inbox<AdminRequest>, UnixStream)>,
     pub source_commands: Option<(Inbox<SourceCommand>, UnixStream)>,
@@ -181,8 +182,9 @@ pub(crate) fn run(
         let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::start();
-        let plan = config.coordination.as_ref();
-        let group = plan.map(|plan| Group::new(config, plan, options.publish_group));
+        let (plan, observer) =
+            (config.coordination.as_ref(), (options.publish_group, options.make_report));
+        let group = plan.map(|plan| Group::new(config, plan, observer));
         let (group, replies) = group.transpose()?.unzip();
         let control = Rc::new(Control {
             security: RefCell::new(SecurityFindings::new(config, clock.now())),
@@ -358,10 +360,12 @@ impl Control {
         let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
         self.commands.hide_ended_pauses(&mut statuses, now);
         let mut findings = self.own_findings();
+        self.group.iter().for_each(|group| group.weigh(self, &statuses, &findings));
         findings.extend(self.group.iter().flat_map(|group| group.publish(self)));
         findings.extend(self.commands.pause_findings(&statuses, now));
         findings.extend(self.security.borrow().of_reported(&statuses));
         self.publisher.borrow_mut().publish(statuses, findings, now);
+        self.group.iter().for_each(|group| group.send_report(self));
     }
 
     /// Asks every shard to drain. Later calls do nothing.

@@ -4,11 +4,14 @@
 //! the excess. The free units are sorted and dealt in blocks to the members below theirs. Neither
 //! a claim nor a release that follows these rules changes what is due to another member, so
 //! members that see different revisions do not compete.
+//!
+//! Only the fittest members of a source take its units, and the others keep what they have. While
+//! no member can run it, free units still get an owner, which shows the fault and retries.
 
 use std::collections::BTreeMap;
 
 use super::store::LeaseId;
-use super::{Unit, View};
+use super::{Fitness, Unit, View};
 use crate::batch::SourceKey;
 use crate::sabotage::UnitSabotage;
 
@@ -44,13 +47,15 @@ pub(super) fn moves<'a>(
     sources: impl Iterator<Item = Candidate<'a>>,
     is_released: impl Fn(&Unit) -> bool,
 ) -> Moves {
-    let mut pools: BTreeMap<Vec<LeaseId>, Pool<'a>> = BTreeMap::new();
+    let mut pools: BTreeMap<(Vec<LeaseId>, bool), Pool<'a>> = BTreeMap::new();
     let mut moves = Moves::default();
     for Candidate { source, digest, mut has } in sources {
         let agreeing = view.agreeing(source, digest);
-        let mut members = agreeing.clone();
-        members.retain(|id| !view.members[id].is_leaving);
-        let pool = pools.entry(members.clone()).or_default();
+        let candidates = view.candidates(source, digest);
+        let best = candidates.iter().map(|(_, fitness)| *fitness).min().unwrap_or_default();
+        let fittest = candidates.iter().filter(|it| it.1 == best && best != Fitness::Untested);
+        let members: Vec<LeaseId> = fittest.map(|(id, _)| *id).collect();
+        let pool = pools.entry((members.clone(), best != Fitness::Unable)).or_default();
         pool.loads.resize(members.len(), 0);
         let (first_free, mut has_rival) = (pool.free.len(), !view.may_claim(me, source, digest));
         for (unit, slot) in view.units_of(source) {
@@ -71,10 +76,10 @@ pub(super) fn moves<'a>(
             pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
         }
     }
-    for (members, mut pool) in pools {
+    for ((members, can_run), mut pool) in pools {
         let Ok(place) = members.binary_search(&me) else { continue };
         let quotas = quotas(&pool.loads, pool.free.len());
-        if pool.own.len() > quotas[place] {
+        if can_run && pool.own.len() > quotas[place] {
             pool.own.sort_by_cached_key(|unit| (is_released(unit), unit.rank()));
             moves.releases.extend(pool.own.drain(quotas[place]..).cloned());
         }

@@ -72,6 +72,8 @@ impl fmt::Display for Unit {
 pub(crate) enum Key {
     /// A [`super::values::MemberInfo`], attached to the member's lease.
     Member(LeaseId),
+    /// The member's [`crate::status::member_report::MemberReport`], attached to its lease.
+    Report(LeaseId),
     /// A source's [`super::Header`].
     Source(SourceKey),
     /// Exists while a command edits the source's state. Its value names the holder, and it is
@@ -88,6 +90,7 @@ impl Key {
     pub fn parse(text: &str) -> Option<Key> {
         let key = match text.split_once('/')? {
             ("members", id) => Key::Member(LeaseId::parse(id)?),
+            ("reports", id) => Key::Report(LeaseId::parse(id)?),
             ("sources", source) => Key::Source(source_key(source)?),
             ("locks", source) => Key::Lock(source_key(source)?),
             ("state", unit) => Key::State(Unit::parse(unit)?),
@@ -102,6 +105,7 @@ impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Key::Member(id) => write!(f, "members/{id}"),
+            Key::Report(id) => write!(f, "reports/{id}"),
             Key::Source(source) => write!(f, "sources/{source}"),
             Key::Lock(source) => write!(f, "locks/{source}"),
             Key::State(unit) => write!(f, "state/{unit}"),
@@ -128,6 +132,7 @@ mod tests {
         let topic = (name("a/b", "100%"), name("copy", "t"));
         for (key, text) in [
             (Key::Member(LeaseId(0x1f)), "members/000000000000001f"),
+            (Key::Report(LeaseId(0x1f)), "reports/000000000000001f"),
             (Key::Source(source.clone()), "sources/orders"),
             (Key::Lock(source.clone()), "locks/orders"),
             (Key::Owner(Unit::of_source(&source)), "owners/orders"),

@@ -9,6 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::balance::{self, Candidate};
 use super::holdings::{self, Holdings};
 use super::offer::{Obstacle, Offer, Stage};
@@ -16,7 +18,7 @@ use super::session::Session;
 use super::store::{LeaseId, MAX_OPERATIONS, Reply, Request, Revision, Txn, Write};
 use super::values::{Hold, MemberInfo, Profile};
 use super::writer::{Kind, Writer};
-use super::{Key, Record, Unit, View};
+use super::{Evidence, Fitness, Key, Record, Unit, View};
 use crate::batch::SourceKey;
 use crate::statefile::StateFile;
 use crate::statefile::control::Stop;
@@ -24,6 +26,9 @@ use crate::time::Millis;
 
 /// The balance reads every unit, so it is followed by a pause of 1 ms for this many.
 const UNITS_PER_MS: usize = 400;
+
+/// The longest time that a member keeps failing units from a fitter one. It is at most the lease.
+const MAX_GRACE: Duration = Duration::from_secs(10);
 
 /// The host's number for a save.
 pub(crate) type SaveId = u64;
@@ -67,6 +72,9 @@ pub(crate) struct Member {
     balanced: (Option<u64>, Millis),
     reported_until: Millis,
     watch_problem: Option<String>,
+    /// The report that waits for its transaction.
+    report: Option<Bytes>,
+    stuck_since: Option<Millis>,
     outputs: Vec<Output>,
 }
 
@@ -84,6 +92,8 @@ impl Member {
             balanced: (None, Millis(0)),
             reported_until: Millis(0),
             watch_problem: None,
+            report: None,
+            stuck_since: None,
             outputs: Vec::new(),
         }
     }
@@ -145,6 +155,74 @@ impl Member {
         if let Some(offer) = self.offers.get_mut(source) {
             offer.wanted_hold = hold;
         }
+    }
+
+    /// How long a failure must last before units move because of it.
+    pub fn grace(&self) -> Duration {
+        self.session.ttl.min(MAX_GRACE)
+    }
+
+    /// Takes all that is known about whether the source can run here. Until the first call it can.
+    pub fn handle_evidence(&mut self, now: Millis, view: &View, source: &str, mut seen: Evidence) {
+        let (grace, best_other) = (self.grace(), self.others(view, source).map(|it| it.1).min());
+        let Some(offer) = self.offers.get_mut(source) else { return };
+        seen.failing.retain(|unit| self.holdings.stage(unit) == Some(holdings::Stage::Running));
+        for unit in offer.health.update((now, grace), seen, best_other) {
+            if matches!(offer.stage, Stage::Running(_)) && self.holdings.stop(&unit) {
+                self.outputs.push(Output::StopUnit(unit));
+            }
+        }
+    }
+
+    /// A stuck shard cannot drain its units, so they move when the lease ends.
+    pub fn handle_liveness(&mut self, now: Millis, view: &View, is_live: bool) {
+        self.stuck_since = (!is_live).then(|| self.stuck_since.unwrap_or(now));
+        let has_relief = |key: &SourceKey| self.others(view, key).any(|it| it.1 == Fitness::Able);
+        if self.stuck_since.is_some_and(|at| now.since(at) >= self.session.ttl)
+            && self.offers.keys().any(has_relief)
+        {
+            self.session.end(now, Some("a shard is stuck, so other members take over".into()));
+        }
+    }
+
+    /// The other members that could run the source as it is configured here.
+    fn others(
+        &self,
+        view: &View,
+        source: &str,
+    ) -> impl Iterator<Item = (LeaseId, Fitness)> + use<> {
+        let all = self.offers.get(source).map(|offer| view.candidates(source, &offer.digest));
+        let me = self.id();
+        all.into_iter().flatten().filter(move |(id, _)| Some(*id) != me)
+    }
+
+    /// Whether another owner has a fault, and so needs to know if this member has it too.
+    pub fn is_probe_awaited(&self, view: &View, source: &SourceKey) -> bool {
+        let owns = |id| view.units_of(source).any(|it| it.1.owner.is_some_and(|it| it.1 == id));
+        self.others(view, source).any(|(id, fitness)| fitness != Fitness::Able && owns(id))
+    }
+
+    pub fn is_failing(&self, unit: &Unit) -> bool {
+        self.offers.get(&unit.source).is_some_and(|offer| offer.health.is_failing(unit))
+    }
+
+    /// Whether the member has lately given up units after a failure that its probe does not show.
+    pub fn has_penalty(&self, now: Millis, source: &str) -> bool {
+        self.offers.get(source).is_some_and(|offer| offer.health.has_penalty(now))
+    }
+
+    pub fn owned<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Unit> {
+        self.holdings.of(source)
+    }
+
+    /// Whether it is time for [`Member::set_report`].
+    pub fn wants_report(&self, now: Millis, view: &View) -> bool {
+        self.id().is_some() && self.writer.is_report_due(now, view)
+    }
+
+    /// Writes the member's report soon, unless a newer one comes first.
+    pub fn set_report(&mut self, report: Bytes) {
+        self.report = Some(report);
     }
 
     /// Takes a shard's state file. [`Output::Saved`] follows.
@@ -298,6 +376,7 @@ impl Member {
             let failed = |id| Output::Saved(id, Err(NO_LEASE.to_owned()));
             self.outputs.extend(self.holdings.clear().map(failed));
             self.writer.reset();
+            self.report = None;
             self.claims.clear();
         }
         let until = self.session.until();
@@ -372,6 +451,11 @@ impl Member {
                 Kind::Member => self.announce(view, me),
                 Kind::Source => self.write_source(now, view),
                 Kind::Claims => self.claim(view, me),
+                Kind::Report => self.report.take().map(|report| Txn {
+                    // A write that has timed out must not replace a newer one.
+                    conditions: vec![(Key::Report(me), view.reports.get(&me).map_or(0, |it| it.0))],
+                    writes: vec![Write::Put(Key::Report(me), report, Some(me))],
+                }),
                 Kind::Urgent | Kind::Progress => {
                     self.holdings.poll_txn(view, kind == Kind::Progress)
                 }

@@ -11,6 +11,7 @@
 //! that it was decided from, so a stale view costs a retry and nothing else.
 
 mod balance;
+mod fitness;
 mod holdings;
 mod keys;
 mod member;
@@ -23,10 +24,11 @@ mod values;
 mod view;
 mod writer;
 
+pub(crate) use self::fitness::{Evidence, Fitness};
 pub(crate) use self::keys::{Key, Unit};
 pub(crate) use self::member::{Member, Output, SaveId};
 pub(crate) use self::offer::{LocalState, Obstacle, Offer, Topics};
 pub(crate) use self::record::Record;
-pub(crate) use self::report::report;
+pub(crate) use self::report::{members_of, report};
 pub(crate) use self::values::{Header, Hold, Profile};
 pub(crate) use self::view::View;

@@ -5,6 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::fitness::Health;
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
@@ -65,6 +66,7 @@ pub(crate) struct Offer {
     since: Revision,
     pub(super) stage: Stage,
     pub(super) is_withdrawn: bool,
+    pub(super) health: Health,
     /// The hold that was last reported.
     pub(super) hold: Hold,
     pub(super) wanted_hold: Option<Hold>,
@@ -92,6 +94,7 @@ impl Offer {
             since: 0,
             stage: Stage::Idle,
             is_withdrawn: false,
+            health: Health::default(),
             hold: Hold::None,
             wanted_hold: None,
             new_records: BTreeMap::new(),
@@ -109,7 +112,8 @@ impl Offer {
             self.since = view.revision;
         }
         let (has_state, is_running) = (self.has_state(), self.stage != Stage::Idle);
-        OfferInfo { digest: self.digest.clone(), since: self.since, has_state, is_running }
+        let (digest, fitness) = (self.digest.clone(), self.health.fitness);
+        OfferInfo { digest, since: self.since, has_state, is_running, fitness }
     }
 
     /// Tells which units the configuration has. It asks once for the partitions of a topic.

@@ -3,20 +3,35 @@
 use std::collections::BTreeMap;
 
 use super::store::LeaseId;
-use super::{Member, Unit, View};
+use super::{Hold, Member, Unit, View};
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 
 pub(crate) fn report(group: &str, member: &Member, view: &View) -> GroupStatus {
+    let mut unowned = Vec::new();
+    for source in member.sources() {
+        let free = member.units(view, source).filter(|(_, owner)| owner.is_none());
+        free.for_each(|(unit, _)| add(&mut unowned, unit));
+    }
+    let held =
+        view.headers.keys().filter(|key| view.header(key).is_some_and(|it| it.hold != Hold::None));
+    GroupStatus {
+        name: group.to_owned(),
+        member: member.profile().name.clone(),
+        has_lease: member.id().is_some(),
+        problem: member.problem().map(str::to_owned),
+        members: members_of(view, member.id()),
+        unowned,
+        paused: held.map(ToString::to_string).collect(),
+        reports: BTreeMap::new(),
+    }
+}
+
+pub(crate) fn members_of(view: &View, me: Option<LeaseId>) -> Vec<MemberStatus> {
     let mut owned: BTreeMap<LeaseId, Vec<Owned>> = BTreeMap::new();
     for (unit, slot) in view.units() {
         if let Some((_, id)) = slot.owner {
             add(owned.entry(id).or_default(), unit);
         }
-    }
-    let mut unowned = Vec::new();
-    for source in member.sources() {
-        let free = member.units(view, source).filter(|(_, owner)| owner.is_none());
-        free.for_each(|(unit, _)| add(&mut unowned, unit));
     }
     let members = view.members.iter().map(|(id, info)| {
         let differs = |(source, digest): &(&str, &str)| {
@@ -30,21 +45,15 @@ pub(crate) fn report(group: &str, member: &Member, view: &View) -> GroupStatus {
             home: info.profile.home.clone(),
             admin: info.profile.admin.clone(),
             version: info.profile.version.clone(),
-            is_self: member.id() == Some(*id),
+            is_self: me == Some(*id),
             is_leaving: info.is_leaving,
             disagrees: offers.filter(differs).map(|(source, _)| source.to_owned()).collect(),
             units: owns.iter().map(Owned::units).sum(),
             owns,
+            sends_reports: info.profile.sends_reports,
         }
     });
-    GroupStatus {
-        name: group.to_owned(),
-        member: member.profile().name.clone(),
-        has_lease: member.id().is_some(),
-        problem: member.problem().map(str::to_owned),
-        members: members.collect(),
-        unowned,
-    }
+    members.collect()
 }
 
 /// The units arrive in order.

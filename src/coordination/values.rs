@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Fitness;
 use super::store::Revision;
 use crate::batch::{Direction, SourceKey};
 use crate::statefile::held_topics::HeldTopics;
@@ -20,6 +21,8 @@ pub(crate) struct Profile {
     /// The address of the admin interface.
     pub admin: Option<String>,
     pub version: String,
+    /// It writes [`super::Key::Report`], which older releases do not.
+    pub sends_reports: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +47,7 @@ pub(crate) struct OfferInfo {
     /// The member may own units. It sets this before it looks for another configuration that has
     /// it set, so at most one of the two claims.
     pub is_running: bool,
+    pub fitness: Fitness,
 }
 
 /// A source runs only while it has a header, which shows that its state is in etcd.

@@ -6,16 +6,17 @@ use bytes::Bytes;
 
 use super::store::{Entry, LeaseId, Revision, Update};
 use super::values::{Header, MemberInfo, OfferInfo};
-use super::{Key, Unit};
+use super::{Fitness, Key, Unit};
 use crate::batch::SourceKey;
 
 #[derive(Debug, Default)]
 pub(crate) struct View {
     /// 0 until the keys have been read.
     pub revision: Revision,
-    /// Grows with every change other than a new value of a record.
+    /// Grows with every change other than a report, or a new value of a record.
     pub version: u64,
     pub members: BTreeMap<LeaseId, MemberInfo>,
+    pub reports: BTreeMap<LeaseId, (Revision, Bytes)>,
     /// An error says why the value cannot be read.
     pub headers: BTreeMap<SourceKey, (Revision, Result<Header, String>)>,
     /// The holder of each lock.
@@ -58,6 +59,9 @@ impl View {
                 let info = value.map(|it| serde_json::from_slice(&it).unwrap_or_default());
                 replace(&mut self.member_revisions, id, info.as_ref().map(|_| revision));
                 replace(&mut self.members, id, info);
+            }
+            Key::Report(id) => {
+                return replace(&mut self.reports, id, value.map(|value| (revision, value)));
             }
             Key::Source(source) => {
                 let read = |it: Bytes| serde_json::from_slice(&it).map_err(|it| it.to_string());
@@ -140,6 +144,13 @@ impl View {
         });
         running.clone().any(|(other, _)| other == id)
             && running.all(|(_, offer)| offer.digest == digest)
+    }
+
+    /// The members that offer the source with this digest and stay, each with its fitness.
+    pub fn candidates(&self, source: &str, digest: &str) -> Vec<(LeaseId, Fitness)> {
+        let staying = self.members.iter().filter(|(_, member)| !member.is_leaving);
+        let offers = staying.filter_map(|(id, member)| Some((*id, member.sources.get(source)?)));
+        offers.filter(|(_, it)| it.digest == digest).map(|(id, it)| (id, it.fitness)).collect()
     }
 
     /// The members that offer the source with this digest, leaving ones included.

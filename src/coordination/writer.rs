@@ -9,6 +9,10 @@ use crate::time::Millis;
 
 /// The group as a whole writes one transaction of progress in this time.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// The least time between two reports of a member, and the bytes of reports that the group as a
+/// whole writes in a millisecond.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_BYTES_PER_MS: usize = 64;
 /// The pause after a transaction whose condition failed, in which the view catches up.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
 
@@ -23,12 +27,13 @@ pub(super) enum Kind {
     /// Saves that wait, and releases.
     Urgent,
     Progress,
+    Report,
 }
 
 impl Kind {
     /// Whether it is decided from the view alone, and not from the holdings.
     fn is_from_view(self) -> bool {
-        !matches!(self, Kind::Urgent | Kind::Progress)
+        !matches!(self, Kind::Urgent | Kind::Progress | Kind::Report)
     }
 }
 
@@ -40,6 +45,7 @@ pub(super) struct Writer {
     awaited: Revision,
     paused_until: Millis,
     progress_at: Millis,
+    reported_at: Option<Millis>,
     /// A write of the member's key has failed, and may take effect until another one succeeds.
     pub is_member_in_doubt: bool,
     pub problem: Option<String>,
@@ -49,18 +55,18 @@ pub(super) struct Writer {
 
 impl Writer {
     /// The kinds that may be sent now, in the order of their turns. Those from the view alternate
-    /// with urgent ones, so that neither starves. Progress comes when it is due.
+    /// with urgent ones, so that neither starves. Progress and reports come when they are due.
     pub fn turns(&self, now: Millis, view: &View) -> impl Iterator<Item = Kind> + use<> {
-        use Kind::{Claims, Member, Progress, Source, Urgent};
+        use Kind::{Claims, Member, Progress, Report, Source, Urgent};
         let order = match self.was_from_view {
-            true => [Progress, Urgent, Member, Source, Claims],
-            false => [Progress, Member, Source, Claims, Urgent],
+            true => [Progress, Report, Urgent, Member, Source, Claims],
+            false => [Progress, Report, Member, Source, Claims, Urgent],
         };
         let is_ready = self.in_flight.is_none() && now >= self.paused_until && view.revision != 0;
         let (is_due, is_shown) = (now >= self.progress_at, self.is_shown_by(view));
         order.into_iter().filter(move |kind| match kind {
             Progress => is_ready && is_due,
-            Urgent => is_ready,
+            Urgent | Report => is_ready,
             Member | Source | Claims => is_ready && is_shown,
         })
     }
@@ -70,11 +76,19 @@ impl Writer {
         !self.in_flight.is_some_and(Kind::is_from_view) && view.revision >= self.awaited
     }
 
+    pub fn is_report_due(&self, now: Millis, view: &View) -> bool {
+        let bytes: usize = view.reports.values().map(|(_, report)| report.len()).sum();
+        let pause = Duration::from_millis((bytes / REPORT_BYTES_PER_MS) as u64);
+        self.reported_at.is_none_or(|at| now.since(at) >= pause.max(REPORT_INTERVAL))
+    }
+
     pub fn handle_sent(&mut self, now: Millis, view: &View, kind: Kind) {
         self.in_flight = Some(kind);
         if kind == Kind::Progress {
             let members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
             self.progress_at = now + PROGRESS_INTERVAL.saturating_mul(members);
+        } else if kind == Kind::Report {
+            self.reported_at = Some(now);
         } else {
             self.was_from_view = kind.is_from_view();
         }

@@ -1,6 +1,11 @@
 //! The members of a coordinated group and what each owns, as one member sees them.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
+
+use super::member_report::MemberReport;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupStatus {
@@ -14,6 +19,12 @@ pub(crate) struct GroupStatus {
     pub members: Vec<MemberStatus>,
     /// The units of this member's sources that wait for an owner.
     pub unowned: Vec<Owned>,
+    /// The sources that are paused or cut over.
+    #[serde(skip)]
+    pub paused: BTreeSet<String>,
+    /// The latest reports of the other members, by their ids.
+    #[serde(skip)]
+    pub reports: BTreeMap<String, Arc<MemberReport>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +43,8 @@ pub(crate) struct MemberStatus {
     pub disagrees: Vec<String>,
     pub units: usize,
     pub owns: Vec<Owned>,
+    #[serde(skip)]
+    pub sends_reports: bool,
 }
 
 /// A routed source, or some partitions of a mirrored topic.
@@ -56,6 +69,15 @@ impl GroupStatus {
                 member.owns.iter().filter(|it| it.source == source).map(Owned::units).sum();
             (own + if member.is_self { units } else { 0 }, all + units)
         })
+    }
+}
+
+impl MemberStatus {
+    /// Identifies the member's units of a source. `None` if it has none.
+    pub fn units_digest(&self, source: &str) -> Option<u64> {
+        let owns: Vec<&Owned> = self.owns.iter().filter(|it| it.source == source).collect();
+        let text = serde_json::to_vec(&owns).ok().filter(|_| !owns.is_empty())?;
+        Some(twox_hash::XxHash3_64::oneshot(&text))
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod advice;
 pub(crate) mod bottleneck;
 pub(crate) mod group;
 pub(crate) mod lag;
+pub(crate) mod member_report;
 pub(crate) mod offsets;
 pub(crate) mod reason;
 pub(crate) mod reload;

@@ -35,6 +35,9 @@ reasons! {
     JOINING = Starting "joining", "";
     /// Other members of the group run the source.
     STANDBY = Running "standby", "";
+    /// The member has left units to others after a failure that they did not have.
+    UNITS_GIVEN_UP = Running "units_given_up",
+        "see this member's log for the failure; it takes units again by itself";
     /// The daemon has no lease in etcd, so it runs no shared source.
     COORDINATION_LOST = Degraded "coordination_lost",
         "bring etcd back or correct [coordination]; retried by itself, and members that reach etcd \

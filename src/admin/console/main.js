@@ -3,7 +3,7 @@
 import { Unauthorized, get, hasToken, setToken } from "./api.js";
 import { update } from "./dom.js";
 import { clock, duration } from "./format.js";
-import { History, markStaleLag, ownersOf } from "./model.js";
+import { History, coverGroup, markStaleLag, ownersOf } from "./model.js";
 import * as views from "./views.js";
 
 const POLL_MS = 2000;
@@ -27,6 +27,7 @@ function chosen(status) {
 
 async function poll() {
   const status = await get("status");
+  coverGroup(status);
   markStaleLag(status);
   const key = chosen(status)?.key;
   const rows = key ? await get(`connectors/${encodeURIComponent(key)}/destinations`) : [];
@@ -88,7 +89,7 @@ function draw() {
   update(find("#sources .rows"), views.sources(status, history, source));
   update(find("#findings .list"), views.findings(status));
   update(find("#shards .rows"), views.shards(status));
-  drawGroup(status.group);
+  drawGroup(status);
   find("#source").hidden = !source;
   if (!source) return;
   update(find("#summary"), views.summary(source));
@@ -100,10 +101,10 @@ function draw() {
   drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
 }
 
-function drawGroup(group) {
+function drawGroup({ group, sources }) {
   find("#group").hidden = find("#sources .shown").hidden = !group;
   if (!group) return;
-  update(find("#sources .shown"), views.scope(group));
+  update(find("#sources .shown"), views.scope(group, sources));
   update(find("#group .facts"), views.group(group));
   update(find("#group .members"), views.members(group));
   drawRows("#owners", views.owners, ownersOf(group));

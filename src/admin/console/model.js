@@ -10,6 +10,17 @@ const GAP_MS = 30_000;
 const STALE_MS = 30_000;
 const SEVERITY = ["Running", "Stopped", "Stopping", "Starting", "Degraded", "Error"];
 
+/** Replaces one member's figures with those of its group, where the daemon has them. */
+export function coverGroup({ sources }) {
+  for (const source of sources.filter((it) => it.group)) {
+    const { findings, feeds, ...whole } = source.group;
+    Object.assign(source, whole, {
+      findings: [...source.findings, ...findings],
+      feeds: [...source.feeds, ...feeds],
+    });
+  }
+}
+
 /** Sets `isLagStale` on each source and partition whose upstream has not confirmed its end lately. */
 export function markStaleLag({ daemon, sources }) {
   for (const source of sources) {
@@ -106,7 +117,7 @@ function findingsOfSource(source) {
     add(feed, `${topic(feed.upstream)}, partition ${feed.partition}`, "feeds");
   }
   const routed = source.capture ?? source.routed;
-  if (routed) add(routed, "", "routed");
+  if (routed) add({ ...routed, member: source.member }, "", "routed");
   if (found.size === 0) add(source, source.subject, "source");
   return [...found.values()];
 }

@@ -63,7 +63,7 @@ export function daemon({ version, uptime_seconds, live, ready }) {
 export function sources(status, history, chosen) {
   const link = (it) => html("a", { href: `#/${it.key}`, "aria-current": it === chosen }, it.key);
   const owned = ({ units }) => (units ? `${count(units.owned)} of ${count(units.total)}` : muted("local"));
-  const isElsewhere = ({ units }) => units?.owned === 0 && units.total > 0;
+  const isElsewhere = ({ units, group }) => !group && units?.owned === 0 && units.total > 0;
   return table([
     ["Source", "", link],
     ["Kind", "wide", (it) => it.kind],
@@ -90,6 +90,7 @@ export function findings(status) {
   const item = (it) => html("article", { class: TONES[it.status] ?? "idle" },
     html("p", {},
       html("strong", {}, it.source), " ", state(it), it.subject && [" ", name(it.subject)],
+      it.member && [" on member ", brief(it.member)],
       it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
     it.detail && html("p", {}, it.detail),
     it.advice && html("p", {}, html("strong", {}, "Advice: "), it.advice));
@@ -106,7 +107,8 @@ export function summary(source) {
     ["From", source.from],
     ["To", source.to],
     ["Delivery", source.guarantee.replaceAll("_", " ")],
-    ["Figures of", source.units && `this member's ${count(source.units.owned)} of ${count(source.units.total)} units`],
+    ["Figures of", source.units && !source.group && `this member's ${count(source.units.owned)} of ${count(source.units.total)} units`],
+    ["Partitions that only their owners list", source.feeds_omitted > 0 && count(source.feeds_omitted)],
     ["Acked", bytes(totals.bytes)],
     ["Backlog (estimate)", estimate(totals.lag_bytes, bytes, "unknown")],
     ["Caught up in (estimate)", estimate(totals.catch_up_eta_seconds, duration, "not catching up")],
@@ -158,7 +160,7 @@ function bounded(columns, rows, filter, textOf, order = "worst first") {
 }
 
 export function partitions(feeds, filter) {
-  const textOf = (it) => [topic(it.upstream), it.partition, it.status, it.reason];
+  const textOf = (it) => [topic(it.upstream), it.partition, it.status, it.reason, it.member];
   return bounded([
     ["Upstream topic", "name", (it) => name(topic(it.upstream))],
     ["Partition", "number", (it) => it.partition],
@@ -169,7 +171,7 @@ export function partitions(feeds, filter) {
     ["Upstream end", "number", (it) => count(it.upstream_end)],
     ["Lag age", "number", (it) => span(it.lag_seconds)],
     ["Headroom (estimate)", "number", (it) => span(it.retention_headroom_seconds)],
-    ["Shard", "number", (it) => it.shard],
+    ["Shard", "number", (it) => (it.member ? ["on ", brief(it.member)] : it.shard)],
     ["Last error", "prose", (it) => it.last_error],
   ], worstPartitions(feeds), filter, textOf);
 }
@@ -206,7 +208,8 @@ export function destinations(rows, filter) {
   ], worstDestinations(rows), filter, (it) => [topic(it), it.breaker, it.state]);
 }
 
-export function scope({ member }) {
+export function scope({ member }, sources) {
+  if (sources.every((it) => it.group)) return "States and figures count all members.";
   return ["States and figures count only the units that member ", name(member), " owns."];
 }
 

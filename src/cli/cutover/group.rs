@@ -13,14 +13,19 @@ use crate::batch::Direction;
 use crate::cli::shared_source::SharedSource;
 use crate::cli::{Exit, statedir};
 use crate::control::cut_over::Pauses;
-use crate::control::group::{home, marker};
-use crate::coordination::{Header, Hold};
+use crate::control::group::{home, marker, reports};
+use crate::coordination::{Header, Hold, members_of};
+use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
+use crate::status::group::GroupStatus;
+use crate::status::member_report::combine;
 
 pub(super) struct GroupMirror<'a> {
     source: SharedSource<'a>,
     dir: &'a Path,
+    /// The status from before the lock, at which the members drop their feeds.
+    last_status: Option<Value>,
 }
 
 impl<'a> GroupMirror<'a> {
@@ -38,12 +43,32 @@ impl<'a> GroupMirror<'a> {
             }
             statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
         }
-        Ok(GroupMirror { source, dir })
+        Ok(GroupMirror { source, dir, last_status: None })
     }
 
     fn failed(&self, error: &std::io::Error) -> Failure {
         let seen = format!("a marker in {}: {error}", self.dir.display());
         (Exit::State, format!("{seen}; the source stays stopped, so run the same command again"))
+    }
+
+    /// The source as the members report it. Their clocks date the lag.
+    fn reported(&self) -> Option<Value> {
+        let (view, key) = (&self.source.view, &self.source.key);
+        let reports = view.reports.iter();
+        let group = GroupStatus {
+            members: members_of(view, None),
+            // A report from just before a `resume` is as good as a later one.
+            paused: [key.to_string()].into(),
+            reports: reports
+                .map(|(id, it)| (id.to_string(), reports::decode(&it.1).into()))
+                .collect(),
+            ..GroupStatus::default()
+        };
+        let mut status = combine(&group, key, None, wall())?;
+        if status["feeds_omitted_behind"] != 0 {
+            status["totals"]["lag_as_of"] = Value::Null;
+        }
+        Some(status)
     }
 
     fn hold(&mut self) -> Result<Hold, Failure> {
@@ -57,9 +82,8 @@ impl Mirror for GroupMirror<'_> {
         self.source.view.oldest_offer(&self.source.key).is_some()
     }
 
-    /// The status of one member would leave out the partitions of the others.
     fn status(&self) -> Result<Option<Value>, Failure> {
-        Ok(None)
+        Ok(self.last_status.clone().or_else(|| self.reported()))
     }
 
     fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
@@ -89,6 +113,8 @@ impl Mirror for GroupMirror<'_> {
     }
 
     fn pause(&mut self) -> Result<(), Failure> {
+        self.source.refresh()?;
+        self.last_status = self.status()?;
         self.source.lock("cutover")?;
         self.source.require_complete()
     }

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) trait Mirror {
     fn has_daemon(&self) -> bool;
 
-    /// The source's object in the status of a daemon that runs all of it.
+    /// The source's object in the status of its daemon, or as the members of its group report it.
     fn status(&self) -> Result<Option<Value>, Failure>;
 
     fn held_topics(&mut self) -> Result<HeldTopics, Failure>;

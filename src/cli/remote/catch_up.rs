@@ -67,14 +67,14 @@ impl CatchUp {
         if self.started_at != report.daemon.started_at {
             *self = CatchUp { started_at: report.daemon.started_at.clone(), ..CatchUp::default() };
         }
-        let unit = check(report, source)?;
+        let unit = check(elapsed, report, source)?;
         let tracker = self.sources.entry(source.key.clone()).or_default();
         Ok(tracker.handle_report(elapsed, report, source, unit))
     }
 }
 
 /// The unit of the source's lag, if the source can catch up and show it.
-fn check(report: &Report, source: &Source) -> Result<Unit, Error> {
+fn check(elapsed: Duration, report: &Report, source: &Source) -> Result<Unit, Error> {
     let Source { key, kind, .. } = source;
     let Some(unit) = Lag::of(report, source).unit else {
         return Err(Error::usage(format!(
@@ -88,7 +88,9 @@ fn check(report: &Report, source: &Source) -> Result<Unit, Error> {
             report.daemon.version
         )));
     }
-    if source.condition.is(Status::Error) || source.is_paused() {
+    // A command that another member has just taken needs a moment to show here.
+    let is_certain = source.units.is_none() || elapsed >= SETTLE;
+    if is_certain && (source.condition.is(Status::Error) || source.is_paused()) {
         let mut lines = vec![format!("{key} will not catch up by itself")];
         for problem in problems(report, source) {
             lines.push(problem.title.clone());

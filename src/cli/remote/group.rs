@@ -63,12 +63,10 @@ impl Group {
     }
 
     /// The lines above the members.
-    pub fn heading(&self) -> String {
+    pub fn heading(&self, is_partial: bool) -> String {
         let Group { name, member, .. } = self;
-        let mut text = format!(
-            "member {member} of group {name}: states and figures count only the units that \
-             it owns"
-        );
+        let scope = if is_partial { "only the units that it owns" } else { "all members" };
+        let mut text = format!("member {member} of group {name}: states and figures count {scope}");
         if !self.has_lease {
             text.push_str("\n  it has no lease, so it runs no shared source and its lists are old");
         }

@@ -113,6 +113,23 @@ pub(super) struct Source {
     pub feeds: Vec<Feed>,
     pub capture: Option<Routed>,
     pub routed: Option<Routed>,
+    /// The whole group's view, until [`Report::cover_group`] takes it.
+    group: Option<serde_json::Value>,
+    /// Set once the other fields cover the whole group.
+    #[serde(skip)]
+    pub whole: Option<Whole>,
+}
+
+/// What is left to know of a source whose fields cover the whole group.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Whole {
+    /// The member that reports the source's condition.
+    pub member: Text,
+    pub feeds_omitted: usize,
+    /// The condition at the member that was asked.
+    #[serde(skip)]
+    pub own: Condition,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -133,6 +150,8 @@ pub(super) struct Totals {
 #[serde(default)]
 pub(super) struct Finding {
     pub topic: Option<Topic>,
+    /// Set if it is another member's.
+    pub member: Option<Text>,
     #[serde(flatten)]
     pub condition: Condition,
 }
@@ -149,6 +168,8 @@ pub(super) struct Topic {
 pub(super) struct Feed {
     pub upstream: Topic,
     pub partition: u64,
+    /// Set if it is another member's.
+    pub member: Option<Text>,
     #[serde(flatten)]
     pub condition: Condition,
     pub position: u64,
@@ -232,6 +253,29 @@ impl Report {
         })
     }
 
+    /// Replaces one member's figures with those of its group, where the daemon has them.
+    pub fn cover_group(mut self) -> Report {
+        for source in &mut self.sources {
+            let Some(group) = source.group.take() else { continue };
+            let (Ok(all), Ok(whole)) = (Source::deserialize(&group), Whole::deserialize(&group))
+            else {
+                continue;
+            };
+            let own = std::mem::replace(&mut source.condition, all.condition);
+            (source.subject, source.totals) = (all.subject, all.totals);
+            (source.capture, source.routed) = (all.capture, all.routed);
+            source.findings.extend(all.findings);
+            source.feeds.extend(all.feeds);
+            (source.bottleneck, source.whole) = (all.bottleneck, Some(Whole { own, ..whole }));
+        }
+        self
+    }
+
+    /// Whether the figures are those of one member, and not of its whole group.
+    pub fn is_partial(&self) -> bool {
+        self.sources.iter().any(|source| source.units.is_some() && source.whole.is_none())
+    }
+
     /// The named source, or else all.
     pub fn select(&self, key: Option<&str>) -> Result<&[Source], Error> {
         key.map_or(Ok(&self.sources), |key| self.source(key).map(std::slice::from_ref))
@@ -272,6 +316,14 @@ impl Source {
             (None, "plugin") => self.routed().is_some_and(|it| it.position.parse::<Lsn>().is_ok()),
             (None, kind) => kind == "postgres_cdc",
         }
+    }
+
+    /// Whether it runs, and no member has a fault with it.
+    pub fn is_healthy(&self) -> bool {
+        let is_fault = |it: &Condition| it.is(Status::Degraded) || it.is(Status::Error);
+        self.condition.is(Status::Running)
+            && self.whole.as_ref().is_none_or(|whole| whole.own.is(Status::Running))
+            && !self.findings.iter().any(|it| is_fault(&it.condition))
     }
 
     pub fn routed(&self) -> Option<&Routed> {

@@ -1,6 +1,7 @@
 //! Decides whether sources have caught up on every daemon that runs them. The code is pure.
 //!
-//! A member of a group reports only its own units. A shared source has caught up when every unit
+//! A member usually speaks for its whole group. With owners of older releases, or with `--member`,
+//! each report counts only for its own units. A shared source has then caught up when every unit
 //! has an owner, the reports agree on the owners, and each owner has caught up by its own report.
 //! Only the operator names the members to ask. An address from etcd is shown and never used,
 //! because a request may carry the admin token.
@@ -45,8 +46,10 @@ impl Owners {
         self.0.resize_with(1 + others.len(), CatchUp::default);
         let answers: Vec<Answer<'_>> = [Ok(first)].into_iter().chain(others.to_vec()).collect();
         let progress = |source: &Source| match source.units {
-            Some(_) => self.judge_shared(elapsed, first, &answers, source),
-            None => self.0[0].handle_source(elapsed, first, source),
+            Some(_) if source.whole.is_none() => {
+                self.judge_shared(elapsed, first, &answers, source)
+            }
+            _ => self.0[0].handle_source(elapsed, first, source),
         };
         sources.iter().map(progress).collect()
     }

@@ -6,7 +6,6 @@ use clap::Args;
 use serde_json::Value;
 
 use super::client::Client;
-use super::group::Group;
 use super::model::{Condition, Report, Source};
 use super::tables::{self, Table};
 use super::target::TargetArgs;
@@ -33,7 +32,7 @@ pub(in crate::cli) struct StatusArgs {
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     #[arg(requires = "wait_caught_up")]
     timeout: Option<Duration>,
-    /// The admin interface of another member of the group, which the wait also asks; repeatable
+    /// Another member's admin interface, for a group with members of older releases; repeatable
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', requires = "wait_caught_up")]
     member: Vec<String>,
     /// Print the daemon's status as JSON
@@ -49,6 +48,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
         true => wait::run(&client, &members, key, args.timeout)?,
         false => client.status(None)?,
     };
+    let status = status.cover_group();
     let sources = status.select(key)?;
     if args.json {
         report::out(&json(&body, key));
@@ -62,12 +62,15 @@ pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
         };
         report::out(&text(&status, sources, details));
     }
-    Ok(exit(&status, sources))
+    // The wait asks only about the owners, whatever a member without units reports.
+    let has_caught_up = args.wait_caught_up
+        && sources.iter().all(|it| it.whole.is_some() && it.condition.is(Status::Running));
+    Ok(if has_caught_up { Exit::Ok } else { exit(&status, sources) })
 }
 
 /// A stuck shard keeps showing the state that its sources had.
 fn exit(status: &Report, sources: &[Source]) -> Exit {
-    let all_run = sources.iter().all(|source| source.condition.is(Status::Running));
+    let all_run = sources.iter().all(Source::is_healthy);
     if all_run && status.stuck_shards().next().is_none() { Exit::Ok } else { Exit::Findings }
 }
 
@@ -96,9 +99,14 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
     let block = |it: Table| {
         (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
     };
-    let mut blocks = Vec::from_iter(status.group.as_ref().map(Group::heading));
+    let mut blocks =
+        Vec::from_iter(status.group.as_ref().map(|it| it.heading(status.is_partial())));
     blocks.extend(shown.into_iter().chain(details).filter_map(block));
     blocks.extend((more > 0).then(|| format!("{more} more rows; --json shows all")));
+    let omitted = only.and(sources.first()).and_then(|it| Some(it.whole.as_ref()?.feeds_omitted));
+    let omitted = omitted.filter(|count| *count > 0);
+    blocks
+        .extend(omitted.map(|it| format!("{it} more partitions are listed only by their owners")));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
     let problems = sources.iter().flat_map(|source| tables::problems(status, source));

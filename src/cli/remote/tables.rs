@@ -8,7 +8,7 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::group::Units;
 use super::lag::{Lag, Unit};
-use super::model::{Backlog, Condition, Destination, Feed, Finding, Report, Source};
+use super::model::{Backlog, Condition, Destination, Feed, Finding, Report, Source, Text};
 use crate::status::Status;
 use crate::status::advice::TO_DO;
 use crate::status::reason::STANDBY;
@@ -30,7 +30,7 @@ pub(super) struct Problem {
 
 pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
     let row = |source: &Source| {
-        let is_here = !source.units.is_some_and(Units::is_elsewhere);
+        let is_here = source.whole.is_some() || !source.units.is_some_and(Units::is_elsewhere);
         let figure = |text: String| if is_here { text } else { "-".to_owned() };
         let state = &source.condition;
         let mut row = vec![
@@ -169,26 +169,29 @@ pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = Problem> {
 pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
     let mut feeds: BTreeMap<&str, (String, &Condition, usize)> = BTreeMap::new();
     for feed in &source.feeds {
-        let subject = || format!("{} partition {}", feed.upstream, feed.partition);
+        let subject =
+            || on(format!("{} partition {}", feed.upstream, feed.partition), feed.member.as_ref());
         feeds.entry(&feed.condition.reason).or_insert_with(|| (subject(), &feed.condition, 0)).2 +=
             1;
     }
     let mut findings: Vec<(String, &Condition, usize)> = Vec::new();
-    for Finding { topic, condition } in &source.findings {
+    for Finding { topic, member, condition } in &source.findings {
         let mut same = findings.iter_mut().filter(|it| it.1.reason == condition.reason);
         match same.nth(FINDINGS_PER_REASON - 1) {
             Some(last) => last.2 += 1,
             None => {
                 let subject = topic.as_ref().map(ToString::to_string).unwrap_or_default();
-                findings.push((subject, condition, 1));
+                findings.push((on(subject, member.as_ref()), condition, 1));
             }
         }
     }
-    let routed = source.routed().map(|it| (String::new(), &it.condition, 1));
+    let is_other = |member: &&Text| report.group.as_ref().is_some_and(|it| it.member != **member);
+    let member = source.whole.as_ref().map(|whole| &whole.member).filter(is_other);
+    let routed = source.routed().map(|it| (on(String::new(), member), &it.condition, 1));
     let mut parts: Vec<_> = findings.into_iter().chain(feeds.into_values()).chain(routed).collect();
     let own = &source.condition;
     if !parts.iter().any(|(_, it, _)| it.reason == own.reason && it.status == own.status) {
-        parts.push((source.subject.to_string(), own, 1));
+        parts.push((on(source.subject.to_string(), member), own, 1));
     }
     parts.retain(|(_, it, _)| {
         let is_quiet = it.is(Status::Running) || it.status.is_empty();
@@ -204,6 +207,12 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
         Problem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
     };
     parts.into_iter().map(problem).collect()
+}
+
+/// Adds the member to a subject, if it is not the one that was asked.
+fn on(subject: String, member: Option<&Text>) -> String {
+    let Some(member) = member else { return subject };
+    format!("{subject} on member {member}").trim_start().to_owned()
 }
 
 /// Other members run the source, which is no problem.

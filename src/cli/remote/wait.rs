@@ -34,6 +34,7 @@ pub(super) fn run(
         let left = || timeout.map(|it| it.saturating_sub(began.elapsed()).max(MIN_REQUEST_TIME));
         let (exit, progress) = match client.status(left()) {
             Ok((status, body)) => {
+                let status = if members.is_empty() { status.cover_group() } else { status };
                 let others = members.iter().map(|member| ask(member, left()));
                 let others = others.collect::<Result<Vec<_>, _>>()?;
                 let others: Vec<Answer<'_>> =

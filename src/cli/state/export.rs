@@ -138,7 +138,8 @@ impl Export<'_> {
         })?;
         if let Some(all) = self.remaining(&source)? {
             let header = source.header().cloned().unwrap_or_default();
-            held_topics::write(self.dir, &key, &header.topics).map_err(|error| self.failed(&error))?;
+            held_topics::write(self.dir, &key, &header.topics)
+                .map_err(|error| self.failed(&error))?;
             self.write_files(&key, all, &header).map_err(|error| self.failed(&error))?;
         }
         // This also makes an earlier removal durable.

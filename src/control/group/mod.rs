@@ -8,9 +8,12 @@
 //! This task also requests the renewals. A control thread that hangs therefore loses the lease, and
 //! other members take over.
 
+mod evidence;
 mod findings;
 pub(crate) mod marker;
 pub(super) mod partitions;
+mod probe;
+pub(crate) mod reports;
 mod shared_source;
 
 use std::cell::{Cell, RefCell};
@@ -23,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use self::partitions::partition_of;
+use self::reports::{MakeReport, Reports};
 pub(super) use self::shared_source::SharedPlan;
 use self::shared_source::SharedSource;
 use super::Control;
@@ -31,14 +35,14 @@ use super::sources::{Failure, finding};
 use super::stopping::{POLL_INTERVAL, Stopping};
 use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan};
-use crate::coordination::store::Reply;
+use crate::coordination::store::{Reply, Revision};
 use crate::coordination::{
-    Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
+    Evidence, Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
 };
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::wake::listen;
 use crate::shard::mailbox::{Inbox, ShardCommand, SharedSave, mailbox};
-use crate::shard::snapshot::SourceFinding;
+use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{Stop, TopicPair, TopicStart};
 use crate::statefile::store::SaveError;
 use crate::statefile::{StateFiles, format};
@@ -68,6 +72,9 @@ pub(super) struct Group {
     last_save: Cell<SaveId>,
     send_until: Cell<Instant>,
     status: RefCell<Published>,
+    reports: RefCell<Reports>,
+    make_report: MakeReport,
+    lease: Duration,
     drain_timeout: Duration,
     wake: Notify,
 }
@@ -77,6 +84,8 @@ struct Published {
     status: Arc<GroupStatus>,
     /// The version of the view that `status` shows.
     version: Option<u64>,
+    /// The [`Reports::revision`] that it shows.
+    reports: Revision,
     findings: BTreeMap<SourceKey, SourceFinding>,
 }
 
@@ -96,7 +105,7 @@ impl Group {
     pub fn new(
         config: &Config,
         plan: &Arc<CoordinationPlan>,
-        publish: PublishGroup,
+        (publish, make_report): (PublishGroup, MakeReport),
     ) -> io::Result<(Group, (Inbox<Reply>, UnixStream))> {
         let (sender, inbox, signal) = mailbox(REPLIES)?;
         let profile = Profile {
@@ -104,8 +113,9 @@ impl Group {
             home: home(&config.daemon.state_dir),
             admin: config.admin.as_ref().map(|admin| admin.listen.to_string()),
             version: env!("CARGO_PKG_VERSION").into(),
+            sends_reports: true,
         };
-        let (status, version, findings) = Default::default();
+        let (status, version, reports, findings) = Default::default();
         let group = Group {
             name: plan.group.clone(),
             etcd: Etcd::start(plan, sender)?,
@@ -117,7 +127,10 @@ impl Group {
             saves: RefCell::default(),
             last_save: Cell::new(0),
             send_until: Cell::new(Instant::now()),
-            status: RefCell::new(Published { publish, status, version, findings }),
+            status: RefCell::new(Published { publish, status, version, reports, findings }),
+            reports: RefCell::default(),
+            make_report,
+            lease: plan.lease,
             drain_timeout: config.daemon.drain_timeout,
             wake: Notify::default(),
         };
@@ -153,7 +166,11 @@ impl Group {
             offer.map_err(|why| (reason::STATE_UNREADABLE, why))
         });
         match offer {
-            Ok(offer) => self.update(|member| member.offer(offer)),
+            Ok(offer) => self.update(|member| {
+                member.offer(offer);
+                let (now, untested) = (control.clock.now().mono, Evidence::default());
+                member.handle_evidence(now, &self.view.borrow(), key, untested);
+            }),
             Err(failure) => source.failure = Some(failure),
         }
         self.sources.borrow_mut().insert(key.clone(), source);
@@ -244,19 +261,54 @@ impl Group {
         failed.map(|(key, failure)| finding(control, key, failure)).collect()
     }
 
+    /// Tells the member what the probes, the feeds and these findings show about each source.
+    pub fn weigh(&self, control: &Control, shards: &[ShardStatus], findings: &[SourceFinding]) {
+        let (now, view) = (control.clock.now().mono, self.view.borrow());
+        let mut all = evidence::gather(&self.member.borrow(), shards, findings);
+        for (key, source) in self.sources.borrow_mut().iter_mut() {
+            let mut seen = all.remove(key).unwrap_or_default();
+            let is_fault = |it: &SourceFinding| {
+                it.source == *key && it.topic.is_none() && evidence::is_local_fault(&it.condition)
+            };
+            source.has_fault = !seen.failing.is_empty() || findings.iter().any(is_fault);
+            self.update(|member| {
+                seen.can_log_in = source.probe.has_succeeded(now, member.grace() / 2);
+                member.handle_evidence(now, &view, key, seen);
+            });
+        }
+    }
+
+    /// Hands the member a report of the published status, if one is due.
+    pub fn send_report(&self, control: &Control) {
+        let (now, view) = (control.clock.now().mono, self.view.borrow());
+        let is_due = self.member.borrow().wants_report(now, &view);
+        let Some((report, is_live)) = is_due.then(&self.make_report).flatten() else { return };
+        self.update(|member| {
+            let stored = member.id().and_then(|id| view.reports.get(&id)).map(|(_, it)| it);
+            reports::encode(report, stored).into_iter().for_each(|it| member.set_report(it));
+            member.handle_liveness(now, &view, is_live);
+        });
+    }
+
     /// Publishes the group's status if it has changed. Returns a finding for each source that has
     /// one.
     pub fn publish(&self, control: &Control) -> Vec<SourceFinding> {
         let (member, view) = (self.member.borrow(), self.view.borrow());
         let published = &mut *self.status.borrow_mut();
         let shown = (published.status.has_lease, published.status.problem.as_deref());
-        if published.version != Some(view.version)
-            || shown != (member.id().is_some(), member.problem())
-        {
+        let has_changed = published.version != Some(view.version)
+            || shown != (member.id().is_some(), member.problem());
+        if has_changed {
             published.version = Some(view.version);
             let status = Arc::new(report(&self.name, &member, &view));
             findings::log_change(&published.status, &status);
             published.status = status;
+        }
+        let reports = self.reports.borrow();
+        if std::mem::replace(&mut published.reports, reports.revision()) != reports.revision()
+            || has_changed
+        {
+            Arc::make_mut(&mut published.status).reports = reports.by_member();
             (published.publish)(published.status.clone());
         }
         let mut old = std::mem::take(&mut published.findings);
@@ -268,7 +320,9 @@ impl Group {
             if found.0 == reason::STANDBY || (source.has_failed_here() && has_owner()) {
                 source.handle_standby();
             }
-            let mut new = finding(control, key, found);
+            let is_idle = [reason::STANDBY, reason::JOINING].contains(&found.0);
+            let unfit = is_idle.then(|| source.unfitness(control, &member)).flatten();
+            let mut new = finding(control, key, unfit.unwrap_or(found));
             if let Some(old) =
                 old.remove(key).filter(|it| it.condition.reason == new.condition.reason)
             {
@@ -285,7 +339,10 @@ impl Group {
             return self.update(|member| member.handle_reply(now, reply));
         };
         let mut view = self.view.borrow_mut();
+        // A read may show reports that are as old as their leases.
+        let age = if update.is_complete { self.lease } else { Duration::ZERO };
         let units = view.apply(update);
+        self.reports.borrow_mut().handle_update(&view, control.clock.now().wall, age);
         self.update(|member| member.handle_update(now, &view, &units));
     }
 
@@ -295,6 +352,9 @@ impl Group {
             self.member.borrow_mut().poll(control.clock.now().mono, &self.view.borrow());
         for output in outputs {
             self.perform(control, output);
+        }
+        for source in self.sources.borrow().values().filter(|_| !control.is_draining()) {
+            source.poll_probe(control, &self.member.borrow(), &self.view.borrow());
         }
         let is_waiting = self.poll_workers(control, workers);
         let mirrors = control.mirrors.borrow().clone();
@@ -338,9 +398,15 @@ impl Group {
             }
             Output::StartUnit(unit, record) => self.start_unit(control, &unit, record),
             Output::StopUnit(unit) => {
-                tracing::debug!(%unit, "releasing");
+                // What a failing unit has read cannot be delivered, so it is not waited for.
+                let is_failing = self.member.borrow().is_failing(&unit);
+                let timeout = if is_failing { Duration::ZERO } else { self.drain_timeout };
+                match is_failing {
+                    true => tracing::warn!(%unit, "releasing a unit that fails on this member"),
+                    false => tracing::debug!(%unit, "releasing"),
+                }
                 match (partition_of(&unit), control.mirror(&unit.source)) {
-                    (None, _) => self.stop(control, &unit.source, self.drain_timeout),
+                    (None, _) => self.stop(control, &unit.source, timeout),
                     (Some(partition), Some(mirror)) if mirror.release(control, &partition) => {}
                     _ => self.handle_unit_stopped(&unit),
                 }
@@ -403,7 +469,7 @@ impl Group {
         }
         for (key, source) in self.sources.borrow_mut().iter_mut().filter(|_| !control.is_draining())
         {
-            if let Err(failure) = source.start_claimed(control, &mut workers) {
+            if let Err(failure) = source.start_claimed(control, &mut workers, self.lease) {
                 source.failure = Some(failure);
             }
             // The cause is on this machine, so other members take over. A reload offers it again.

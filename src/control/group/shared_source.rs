@@ -3,17 +3,19 @@
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::marker;
+use super::probe::Probe;
 use crate::batch::{Direction, SourceKey};
 use crate::config::direction::{self, Reversal};
-use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan};
+use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan, SourcePlan};
 use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
 use crate::control::sources::{self, Failure, RoutedStart};
 use crate::control::{Control, RoutedSource, held_topics, provisioning};
-use crate::coordination::{Hold, LocalState, Offer, Record, Topics, View, record};
+use crate::coordination::{Hold, LocalState, Member, Offer, Record, Topics, View, record};
 use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::set_aside;
@@ -44,6 +46,9 @@ pub(super) struct SharedSource {
     pub claimed: Option<Box<Record>>,
     /// Why it does not run although it should.
     pub failure: Option<Failure>,
+    pub probe: Rc<Probe>,
+    /// A unit or a lookup fails for a cause that may lie with this member.
+    pub has_fault: bool,
 }
 
 impl SharedSource {
@@ -51,8 +56,29 @@ impl SharedSource {
         let files = files.of(&key);
         let generation = files.usable().map(|file| file.generation).max().unwrap_or(0);
         let own_files = Some(files.iter().map(|file| file.file.clone()).collect());
-        let (hold, claimed, failure) = Default::default();
-        SharedSource { key, plan, generation, own_files, hold, claimed, failure }
+        let ((hold, claimed, failure, has_fault), probe) = (Default::default(), Probe::new(&plan));
+        SharedSource { key, plan, generation, own_files, hold, claimed, failure, probe, has_fault }
+    }
+
+    /// Begins a probe if one is due. A paused source needs only the first.
+    pub fn poll_probe(&self, control: &Rc<Control>, member: &Member, view: &View) {
+        let pause = (self.hold == Hold::None).then(|| member.grace() / 2);
+        let is_needed = || self.has_fault || member.is_probe_awaited(view, &self.key);
+        if member.is_offered(&self.key)
+            && self.probe.is_due(control.clock.now().mono, pause, is_needed)
+        {
+            self.probe.begin(control);
+        }
+    }
+
+    /// Why this member takes no unit although it could have some, unless the mirror says so.
+    pub fn unfitness(&self, control: &Control, member: &Member) -> Option<Failure> {
+        if self.hold != Hold::None || self.has_fault {
+            return None;
+        }
+        let given_up = || (reason::UNITS_GIVEN_UP, "its units have failed here".to_owned());
+        let has_penalty = member.has_penalty(control.clock.now().mono, &self.key);
+        self.probe.failure().or_else(|| has_penalty.then(given_up))
     }
 
     /// The next start reads the shared state again, which may have been repaired.
@@ -191,12 +217,16 @@ impl SharedSource {
         &mut self,
         control: &Control,
         workers: &mut Workers,
+        lease: Duration,
     ) -> Result<(), Failure> {
         let (Some(record), SharedPlan::Routed { plan, shard, accept_gap }) =
             (self.claimed.take(), &mut self.plan)
         else {
             return Ok(());
         };
+        if let SourcePlan::PostgresCdc(_, options) = &mut plan.source {
+            Arc::make_mut(options).lease = Some(lease);
+        }
         let mut files = StateFiles::default();
         record.add_to(&self.key, &mut files);
         control.commands.apply_hold(control, &self.key, &self.hold);

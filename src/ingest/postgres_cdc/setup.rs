@@ -73,6 +73,7 @@ pub struct Setup {
     moves: Option<RowMoves>,
     is_imported: bool,
     needs_types: bool,
+    lease: Option<Duration>,
     state: State,
     server: Option<Server>,
     identity: Option<Identity>,
@@ -100,6 +101,7 @@ impl Setup {
             moves: None,
             is_imported: false,
             needs_types: false,
+            lease: None,
             state: State::Server,
             server: None,
             identity: None,
@@ -126,6 +128,12 @@ impl Setup {
     /// Refuses to create a slot that Iggy's connector has read.
     pub(crate) fn with_imported_slot(self, is_imported: bool) -> Setup {
         Setup { is_imported, ..self }
+    }
+
+    /// Has the server end a stream that is silent for the lease of a group. The slot of a frozen
+    /// member is then free when its capture moves.
+    pub(crate) fn with_lease(self, lease: Option<Duration>) -> Setup {
+        Setup { lease, ..self }
     }
 
     /// Queries the columns in any case, for their types and the primary keys.
@@ -219,7 +227,7 @@ impl Setup {
     fn on_server(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         let server = Server::read(rows)?;
         let found = judge::server(&server, &self.options);
-        let is_set = self.options.check || sql::settings(&server).is_empty();
+        let is_set = self.options.check || sql::settings(&server, self.lease).is_empty();
         self.server = Some(server);
         self.note(found)?;
         Ok(self.ask(if is_set { State::Identify } else { State::Settings }))
@@ -305,9 +313,11 @@ impl Setup {
         }
     }
 
-    /// Waits twice as long each time, up to ten seconds.
+    /// Waits twice as long each time, up to ten seconds. A takeover in a group cannot spare those.
     fn wait(&mut self, why: String) -> Step {
-        let (least, most) = (Duration::from_millis(250), Duration::from_secs(10));
+        let is_takeover = self.lease.is_some_and(|lease| self.waited < lease);
+        let least = Duration::from_millis(250);
+        let most = if is_takeover { least } else { Duration::from_secs(10) };
         let after = self.waited.clamp(least, most);
         self.waited += after;
         Step::Wait { after, why }
@@ -509,7 +519,7 @@ impl Setup {
         };
         match state {
             State::Server | State::Done => sql::SERVER.to_owned(),
-            State::Settings => self.server.as_ref().map(sql::settings).unwrap_or_default(),
+            State::Settings => self.server.iter().map(|it| sql::settings(it, self.lease)).collect(),
             State::Identify => identify_system().to_owned(),
             State::History => timeline_history_sql(self.timelines.current()),
             State::Slot => sql::slot(&options.slot, version),

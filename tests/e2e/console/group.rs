@@ -72,8 +72,7 @@ fn members_show_their_group_and_catch_up_only_together() {
     let text = eventually(limit(), "the third member", || {
         Some(status(home, &[])).filter(|(code, out, _)| *code == 0 && out.contains(MARKUP))
     });
-    for words in ["count only the units that it owns", "Running (standby)", "this member", "0 of 1"]
-    {
+    for words in ["figures count all members", "Running (standby)", "this member", "0 of 1"] {
         assert!(text.1.contains(words) && !text.1.contains('\u{1b}'), "{words}: {}", text.1);
     }
     shows_the_group(&browser, home, &topic.to_string());
@@ -88,7 +87,7 @@ fn waits_for_both(home: &Home, other: &Home) {
     let (wait, other) = (["--wait-caught-up", "--timeout", "3m"], other.admin().to_string());
     for source in ["mirror", "load"] {
         let (code, _, said) = status(home, &[&[source][..], &wait[..]].concat());
-        assert!(code == 1 && said.contains("is not known") && said.contains(&other), "{said}");
+        assert_eq!(code, 0, "{said}");
     }
     let (code, out, said) = status(home, &[&wait[..], &["--member", other.as_str()][..]].concat());
     assert_eq!(code, 0, "{out}{said}");
@@ -99,7 +98,8 @@ fn shows_the_group(browser: &Browser, home: &Home, topic: &str) {
     browser.shows("#group", "Lease held");
     browser.shows("#group .members", MARKUP);
     browser.shows("#owners", topic);
-    browser.shows("#sources", "only the units that member");
+    browser.shows("#sources", "count all members");
+    browser.shows("#partitions", "6 of 6");
     browser.shows("#sources", "standby");
     browser.shows("#findings", "None");
     let counts = "[$$('#group .members tbody tr').length, $$('#owners tbody tr').length, \

@@ -6,6 +6,7 @@
 mod changes;
 mod faults;
 mod frozen;
+mod members;
 
 use std::sync::Arc;
 

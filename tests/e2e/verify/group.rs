@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::cutover::is_marked;
+use super::cutover::{add_topic, assert_only_other_is_copied, is_marked};
 use super::rig::{LIMIT, Rig};
 use crate::support::{Daemon, Etcd, Home, Pair, compare, eventually, when};
 
@@ -203,4 +203,34 @@ fn a_cutover_covers_every_member() {
     rig.says(&["resume", "mirror"], 0, &[]);
     await_shared(&rig, &[30, 30]);
     assert_exact(&rig);
+}
+
+#[test]
+fn the_cutover_of_one_topic_is_adopted_holds_on_every_member_and_is_exported() {
+    let (etcd, mut rig) = (Etcd::start(), Rig::new(&Pair::start(), 4, 10));
+    let (other, name) = (add_topic(&rig), rig.topic.to_string());
+    let cutover = ["cutover", "--source", "mirror", "--quiet-period", "100ms", "--topic", &name];
+    rig.has_pattern = true;
+    rig.mirror().stop();
+    rig.says(&cutover, 0, &["40 messages compared"]);
+    rig.coordination = etcd.table("10s");
+    let (first, far) = (rig.start(), other_machine(&rig));
+    await_reason(&first, "topic_cut_over");
+    let second = far.start();
+    eventually(LIMIT, "units on the second member", || {
+        when(second.status()?["sources"][0]["units"]["owned"].as_u64() >= Some(2))
+    });
+    assert_only_other_is_copied(&far, &other);
+    assert!(!has(&rig, "mirror.topics"));
+
+    far.says(&with(&cutover, &["--undo"]), 0, &[]);
+    eventually(LIMIT, "a new mark", || when(is_marked(&rig)));
+    far.says(&cutover, 0, &["41 messages compared"]);
+    assert_only_other_is_copied(&rig, &other);
+
+    [first, second].into_iter().for_each(|daemon| _ = daemon.stop());
+    rig.says(&EXPORT, 0, &[]);
+    rig.coordination.clear();
+    let _alone = rig.start();
+    assert_only_other_is_copied(&rig, &other);
 }

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use super::switches::{once, row_ids};
-use crate::support::Postgres;
 use crate::support::fleet::{ALL, Fleet, SHORT_LEASE};
 use crate::support::stage::{Got, Stage};
+use crate::support::{Daemon, Postgres};
 
 const ORDERS: &str = "create table orders (id bigint primary key)";
 const BOUND: &str = "tables = [\"public.orders\"]\nstream = \"$stream\"\ntopic = \"orders\"\n";
@@ -99,8 +99,8 @@ impl Drop for SetOnDrop<'_> {
 
 #[test]
 fn captures_are_complete_through_restarts_a_kill_a_freeze_and_outages_of_etcd() {
-    // A frozen member holds its slot for this long.
-    let pg = Postgres::start_with(&[("wal_sender_timeout", "5s")]);
+    // By the server's own setting, a frozen member would hold its slot for ever.
+    let pg = Postgres::start_with(&[("wal_sender_timeout", "0")]);
     let mut stage = Stage::on(pg, ORDERS, BOUND);
     SOURCES[1..].iter().for_each(|key| stage.add_source(key, BOUND));
     let mut fleet = Fleet::new(SHORT_LEASE);
@@ -129,4 +129,27 @@ fn captures_are_complete_through_restarts_a_kill_a_freeze_and_outages_of_etcd() 
         rig.suffer();
     });
     rig.shared_by(&ALL);
+}
+
+#[test]
+fn a_member_with_a_stale_password_takes_no_capture_and_a_standby_forgets_accept_gap() {
+    let mut stage = Stage::new(ORDERS, BOUND);
+    let mut fleet = Fleet::new(SHORT_LEASE);
+    for member in ALL {
+        std::mem::swap(&mut stage.home, &mut fleet.homes[member]);
+        let text = stage.config();
+        std::mem::swap(&mut stage.home, &mut fleet.homes[member]);
+        let password = if member == 1 { "password = \"stale\"" } else { "password = \"iggy\"" };
+        fleet.configure(member, &text.replace("password = \"iggy\"", password));
+    }
+    fleet.start(0);
+    fleet.until_reason(&[0], SOURCES[0], "");
+    fleet.start(1);
+    fleet.until_reason(&[1], SOURCES[0], "login_refused");
+    let standby = Daemon::start_as(&fleet.homes[2], &["--accept-gap"], &[]);
+    standby.says("--accept-gap is ignored");
+    fleet.stop(0);
+    stage.pg.session("postgres").sql("insert into orders values (1)");
+    fleet.until("the row", |_| row_ids(&stage.got("orders")) == [1]);
+    assert!(!fleet.daemon(1).lines().concat().contains("streaming from slot"));
 }

@@ -20,6 +20,8 @@ pub struct Etcd {
     /// The changes of each revision from 2 on. An empty etcd is at revision 1.
     log: Vec<Vec<Entry>>,
     pub load: Load,
+    /// It refuses every transaction, and still renews leases.
+    pub is_full: bool,
 }
 
 pub struct Stored {
@@ -100,6 +102,9 @@ impl Etcd {
         }
         assert!(size <= MAX_REQUEST_BYTES, "a request of {size} bytes");
         self.load.transactions += 1;
+        if self.is_full {
+            return Err("database space exceeded".into());
+        }
         let holds =
             |(key, at): &(Key, Revision)| self.stored(key).map_or(0, |it| it.revision) == *at;
         if !conditions.iter().all(holds) {

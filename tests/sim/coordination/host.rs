@@ -9,7 +9,7 @@ use super::state::{self, Config, Position, Upstream};
 use crate::batch::SourceKey;
 use crate::coordination::store::Request;
 use crate::coordination::{
-    Hold, LocalState, Member, Offer, Output, Profile, Record, SaveId, Unit, View,
+    Evidence, Hold, LocalState, Member, Offer, Output, Profile, Record, SaveId, Unit, View,
 };
 use crate::time::Millis;
 
@@ -34,6 +34,20 @@ pub struct Habits {
     pub is_erratic: bool,
 }
 
+/// How the sources fare on a host.
+#[derive(Clone, Copy)]
+pub struct Condition {
+    /// The result of the probe.
+    pub can_log_in: Option<bool>,
+    pub fails: fn(&Unit) -> bool,
+    pub is_live: bool,
+}
+
+impl Condition {
+    pub const SOUND: Condition =
+        Condition { can_log_in: Some(true), fails: |_| false, is_live: true };
+}
+
 /// What the world has to do or to check.
 pub enum Act {
     Request(Request),
@@ -46,6 +60,8 @@ pub struct Host {
     pub config: Config,
     pub disk: Disk,
     pub send_until: Millis,
+    /// Without one, the member gets no evidence.
+    pub condition: Option<Condition>,
     pub sources: BTreeMap<SourceKey, Source>,
     pub feeds: BTreeMap<Unit, Position>,
     pub saves: BTreeMap<SaveId, Vec<(Unit, Position)>>,
@@ -79,6 +95,7 @@ impl Host {
             config,
             disk,
             send_until: Millis(0),
+            condition: None,
             sources: BTreeMap::new(),
             feeds: BTreeMap::new(),
             saves: BTreeMap::new(),
@@ -111,6 +128,18 @@ impl Host {
             self.make_progress(now, upstream);
         }
         self.reload(view, upstream);
+        if let Some(Condition { can_log_in, fails, is_live }) = self.condition {
+            for source in self.offered.keys() {
+                let units = self.feeds.keys().filter(|unit| unit.source == *source && fails(unit));
+                let seen = Evidence {
+                    can_log_in,
+                    failing: units.cloned().collect(),
+                    ..Evidence::default()
+                };
+                self.member.handle_evidence(now, view, source, seen);
+            }
+            self.member.handle_liveness(now, view, is_live);
+        }
         loop {
             self.register(view, upstream);
             self.save_and_stop(now, upstream);

@@ -12,6 +12,7 @@ mod etcd;
 mod faults;
 mod host;
 mod oracle;
+mod rules;
 mod scale;
 mod state;
 mod world;

@@ -113,6 +113,7 @@ fn poll(client: &Client, selections: &Receiver<Option<Text>>, events: &Sender<Ev
             Err(RecvTimeoutError::Disconnected) => return,
         }
         let update = client.status(None).and_then(|(report, _)| {
+            let report = report.cover_group();
             let source = selected.as_ref().and_then(|key| report.source(key).ok());
             let destinations = match source.filter(|it| it.routed().is_some()) {
                 Some(source) => Some((source.key.clone(), client.destinations(&source.key)?)),

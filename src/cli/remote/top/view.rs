@@ -84,7 +84,7 @@ fn banner(screen: &Screen, stale: Option<&str>) -> Line<'static> {
     let daemon = &screen.report.daemon;
     let uptime = span(screen.report.age(&daemon.started_at).unwrap_or_default());
     let mut text = format!("tidegate {} at {}, up {uptime}", daemon.version, screen.address);
-    let group = screen.report.group.iter();
+    let group = screen.report.group.iter().filter(|_| screen.report.is_partial());
     text.extend(group.map(|it| format!("; only the units of {} in group {}", it.member, it.name)));
     Line::styled(text, Style::new().bold())
 }

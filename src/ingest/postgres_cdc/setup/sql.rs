@@ -36,7 +36,9 @@ pub const SERVER: &str = "SELECT \
 
 /// The settings of the streaming session that depend on the server, and so cannot be in the
 /// start-up message. Empty if there are none.
-pub fn settings(server: &Server) -> String {
+pub fn settings(server: &Server, lease: Option<std::time::Duration>) -> String {
+    let lease = lease.filter(|lease| server.sender_timeout.is_none_or(|it| it > *lease));
+    let timeout = format!("SET wal_sender_timeout TO {}", lease.unwrap_or_default().as_millis());
     let settings = [
         // With UTF8, the server would fail for ever on the first row with invalid bytes.
         (server.encoding == "SQL_ASCII", "SET client_encoding TO 'SQL_ASCII'"),
@@ -44,6 +46,7 @@ pub fn settings(server: &Server) -> String {
         // changes.
         (server.version >= 170_000, "SET transaction_timeout TO 0"),
         (server.has_money_locale, money::SETTINGS),
+        (lease.is_some(), timeout.as_str()),
     ];
     let needed = settings.into_iter().filter_map(|(is_needed, sql)| is_needed.then_some(sql));
     needed.collect::<Vec<_>>().join("; ")

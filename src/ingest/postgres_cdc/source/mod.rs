@@ -43,7 +43,7 @@ use super::relation::Domain;
 use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, failover, of_notice};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
-use crate::config::{CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
+use crate::config::{CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::source::{
@@ -154,8 +154,8 @@ impl PostgresCdc {
         self.inner.slot.is_imported = true;
     }
 
-    pub fn use_failover_slot(&mut self) {
-        self.inner.slot.is_failover = true;
+    pub fn use_slot_options(&mut self, options: &CaptureOptions) {
+        (self.inner.slot.is_failover, self.inner.slot.lease) = (options.failover, options.lease);
     }
 
     /// Continues the `saved` snapshots. `is_initial`: every captured table gets one.
@@ -180,6 +180,7 @@ impl PostgresCdc {
         let needs_text = self.inner.errors.needs_text || self.inner.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
         let setup = Setup::new(options).with_moves(self.moves.clone());
+        let setup = setup.with_lease(self.inner.slot.lease);
         let encoder = &self.inner.encoder;
         let setup = setup.with_columns(encoder.rules.clone(), encoder.guarded());
         let setup = setup.with_imported_slot(self.inner.slot.is_imported);
@@ -297,7 +298,7 @@ impl PostgresCdc {
             self.names.checked_at = None;
             sessions.monitor_now(cx.now.mono);
         }
-        progress.open_stream(cx.now.mono, setup, slot.durable());
+        progress.open_stream(cx.now.mono, setup, slot.durable(), slot.lease);
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
         sessions.replication.command(cx, PgCommand::Watch(silence));
         self.phase = Phase::Streaming;

@@ -97,9 +97,16 @@ impl Progress {
         beyond.map(|batch| batch.messages).sum()
     }
 
-    pub fn open_stream(&mut self, now: Millis, setup: &SetupDone, durable: Lsn) {
+    pub fn open_stream(
+        &mut self,
+        now: Millis,
+        setup: &SetupDone,
+        durable: Lsn,
+        lease: Option<std::time::Duration>,
+    ) {
         (self.wal_end, self.config_hash) = (setup.wal_end.max(self.received), setup.config_hash);
-        let mut confirm = Confirm::new(ConfirmOptions::new(setup.wal_sender_timeout), durable, now);
+        let timeout = setup.wal_sender_timeout.into_iter().chain(lease).min();
+        let mut confirm = Confirm::new(ConfirmOptions::new(timeout), durable, now);
         confirm.ended(self.received);
         self.confirm = Some(confirm);
     }

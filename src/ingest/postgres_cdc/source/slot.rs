@@ -47,6 +47,8 @@ pub(super) struct Slot {
     pub is_imported: bool,
     /// `failover = true`.
     pub is_failover: bool,
+    /// That of the group which shares the capture.
+    pub lease: Option<std::time::Duration>,
     /// The standby for which the server holds the open stream back.
     pub awaited_standby: Option<Finding>,
     /// The end LSN in the latest checkpoint, and in the one on disk.
@@ -79,6 +81,7 @@ impl Slot {
             accept_gap,
             is_imported: false,
             is_failover: false,
+            lease: None,
             awaited_standby: None,
             saving: durable,
             durable,

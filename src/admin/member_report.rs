@@ -1,0 +1,100 @@
+//! This member's report for its group, and the group's view of a source in `/status`.
+
+use serde_json::Value;
+
+use super::board::{Overview, SourceOverview};
+use super::report::source_report_with;
+use crate::status::group::GroupStatus;
+use crate::status::member_report::{MemberReport, Part, combine, condition_with};
+use crate::status::{Status, reason};
+use crate::time::Now;
+
+/// The feeds that the reports of a group list in all, and at least for each part of a source.
+const GROUP_FEEDS: usize = 2_000;
+const MIN_FEEDS: usize = 10;
+/// Feeds that run and have caught up only fill a part up to this many.
+const QUIET_FEEDS: usize = 50;
+const MAX_FINDINGS: usize = 50;
+const SOURCE_FIELDS: [&str; 9] = [
+    "subject",
+    "units",
+    "totals",
+    "findings",
+    "feeds",
+    "capture",
+    "routed",
+    "consumer_offsets",
+    "bottleneck",
+];
+const FEED_FIELDS: [&str; 11] = [
+    "upstream",
+    "partition",
+    "upstream_end",
+    "position",
+    "lag_messages",
+    "lag_seconds",
+    "lag_bytes",
+    "catch_up_eta_seconds",
+    "retention_headroom_seconds",
+    "messages_per_second",
+    "last_error",
+];
+
+/// The report, and whether every shard turns. `None` until the view shows the group.
+pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, bool)> {
+    let (group, is_live) =
+        (view.group.as_ref()?, view.shards.iter().all(|it| it.is_live(now.mono)));
+    let mirrors = view.sources.iter().filter(|source| !source.feeds.is_empty()).count();
+    let most_feeds = MIN_FEEDS.max(GROUP_FEEDS / (group.members.len() * mirrors).max(1));
+    let parts = view.sources.iter().map(|source| {
+        let mut part = part(group, source, most_feeds);
+        if part.units_digest.is_none() {
+            (part.status, part.lag_as_of) = (condition_with(&part.status, &[]), None);
+        }
+        if !is_live {
+            part.status["status"] = Status::Degraded.as_str().into();
+            part.status["reason"] = "shard_stuck".into();
+            part.status["detail"] = "a shard does not turn, so its figures are out of date".into();
+            part.status["advice"] = "restart that member and report it with the log".into();
+        }
+        (source.info.key.to_string(), part)
+    });
+    Some((MemberReport { made_at: now.wall.0, sources: parts.collect() }, is_live))
+}
+
+/// `None` unless the daemon is a member, and so knows the others.
+pub(super) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> Option<Value> {
+    let group = view.group.as_ref().filter(|it| it.members.iter().any(|it| it.is_self))?;
+    combine(group, &source.info.key, Some(&part(group, source, 1)), now.wall)
+}
+
+fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> Part {
+    let urgency = |at: &usize| {
+        let (feed, status) = (&source.feeds[*at], source.feeds[*at].snapshot.condition.status);
+        (
+            status == Status::Error,
+            status != Status::Running,
+            feed.lag_messages().unwrap_or(u64::MAX),
+        )
+    };
+    let mut feeds: Vec<usize> = (0..source.feeds.len()).collect();
+    feeds.sort_by_cached_key(|at| std::cmp::Reverse(urgency(at)));
+    let behind = feeds.iter().take_while(|at| urgency(at) != (false, false, 0)).count();
+    feeds.truncate(behind.max(QUIET_FEEDS).min(most_feeds));
+    let all = serde_json::to_value(source_report_with(source, feeds.iter().copied()));
+    let mut status = condition_with(&all.unwrap_or_default(), &SOURCE_FIELDS);
+    for feed in status["feeds"].as_array_mut().into_iter().flatten() {
+        *feed = condition_with(feed, &FEED_FIELDS);
+    }
+    status["findings"].as_array_mut().into_iter().for_each(|it| it.truncate(MAX_FINDINGS));
+    let own = group.members.iter().find(|member| member.is_self);
+    let pauses = [reason::PAUSED.code, reason::CUT_OVER.code];
+    Part {
+        units_digest: own.and_then(|member| member.units_digest(&source.info.key)),
+        is_paused: source.conditions().any(|it| pauses.contains(&it.reason)),
+        lag_as_of: source.lag_as_of,
+        omitted: source.feeds.len() - feeds.len(),
+        omitted_behind: behind.saturating_sub(feeds.len()),
+        status,
+    }
+}
