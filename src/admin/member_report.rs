@@ -63,7 +63,7 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
 }
 
 /// `None` unless the daemon is a member, and so knows the others.
-pub(super) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> Option<Value> {
+pub(crate) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> Option<Value> {
     let group = view.group.as_ref().filter(|it| it.members.iter().any(|it| it.is_self))?;
     combine(group, &source.info.key, Some(&part(group, source, 1)), now.wall)
 }

@@ -21,7 +21,7 @@ mod derive;
 mod group;
 mod lag;
 mod ledger;
-mod member_report;
+pub(crate) mod member_report;
 mod metrics;
 mod offsets;
 mod process;

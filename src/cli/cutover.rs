@@ -341,6 +341,10 @@ impl Cutover<'_> {
         let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
         let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
         LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
+        let copied: BTreeSet<_> = self.topics.iter().map(|topic| &topic.upstream).collect();
+        topics::keep_topics(&mut status, |name| {
+            self.args.topic.is_empty() || copied.contains(name)
+        });
         let seen_at = status["totals"]["lag_as_of"].as_str().map(str::to_owned);
         let own = files.usable().filter(|file| file.source == self.source.key);
         let saved_at = own.map(|file| file.saved_at).max().map_or("never".to_owned(), report::utc);

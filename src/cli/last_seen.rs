@@ -18,13 +18,14 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::admin::board::SourceOverview;
+use crate::admin::board::{Overview, SourceOverview};
+use crate::admin::member_report::group_view;
 use crate::batch::SourceKey;
 use crate::config::MirrorPlan;
 use crate::statefile::FeedState;
 use crate::statefile::store::MODE;
 use crate::status::Status;
-use crate::time::UnixMicros;
+use crate::time::{Now, Timestamp, UnixMicros};
 
 /// The least time between two writes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -62,18 +63,38 @@ impl LastSeen {
         fs::rename(temp, file)
     }
 
-    /// What the daemon has not seen in this run stays as it was.
-    fn update(&mut self, source: &SourceOverview) {
-        if source.lag_as_of.is_some() {
-            self.seen_at_us = source.lag_as_of;
+    /// What the daemon has not seen in this run stays as it was. A member keeps what its whole
+    /// `group` reports, because other members may be lost together with upstream.
+    fn update(&mut self, source: &SourceOverview, group: Option<&Value>) {
+        let time = |text: &Value| u64::try_from(Timestamp::parse(text.as_str()?)?.0 / 1_000).ok();
+        let (seen_at, synced_at) = match group {
+            Some(it) => {
+                (time(&it["totals"]["lag_as_of"]), time(&it["consumer_offsets"]["last_round"]))
+            }
+            None => (source.lag_as_of, source.offsets.and_then(|it| it.completed_at)),
+        };
+        if seen_at.is_some() {
+            self.seen_at_us = seen_at;
             self.ends.clear();
         }
-        let synced_at = source.offsets.and_then(|it| it.completed_at);
         self.offsets_synced_at_us = synced_at.or(self.offsets_synced_at_us);
-        for feed in source.feeds.iter().map(|it| &it.snapshot).filter(|it| it.knows_end) {
-            let topics = self.ends.entry(feed.upstream.stream.to_string()).or_default();
-            let ends = topics.entry(feed.upstream.topic.to_string()).or_default();
-            ends.insert(feed.partition, feed.upstream_end);
+        let others = group.and_then(|it| it["feeds"].as_array()).into_iter().flatten();
+        let others = others.filter_map(|feed| {
+            let (name, partition) =
+                (&feed["upstream"], feed["partition"].as_u64()?.try_into().ok()?);
+            Some((
+                name["stream"].as_str()?,
+                name["topic"].as_str()?,
+                partition,
+                feed["upstream_end"].as_u64()?,
+            ))
+        });
+        let own = source.feeds.iter().map(|it| &it.snapshot).filter(|it| it.knows_end);
+        let own = own
+            .map(|it| (&*it.upstream.stream, &*it.upstream.topic, it.partition, it.upstream_end));
+        for (stream, topic, partition, end) in others.chain(own) {
+            let topics = self.ends.entry(stream.to_owned()).or_default();
+            topics.entry(topic.to_owned()).or_default().insert(partition, end);
         }
     }
 
@@ -142,21 +163,22 @@ impl Recorder {
         }
     }
 
-    pub fn update(&mut self, sources: &[SourceOverview], is_draining: bool) {
+    pub fn update(&mut self, view: &Overview, now: Now, is_draining: bool) {
         let is_busy = self.writer.as_ref().is_some_and(|it| !it.is_finished());
         if !is_draining && (is_busy || Instant::now() < self.due) {
             return;
         }
         self.due = Instant::now() + INTERVAL;
         let mut files = Vec::new();
-        for source in sources.iter().filter(|it| it.info.is_mirror() && !it.feeds.is_empty()) {
+        let has_feeds = |it: &SourceOverview| it.share.is_some() || !it.feeds.is_empty();
+        for source in view.sources.iter().filter(|it| it.info.is_mirror() && has_feeds(it)) {
             let (key, from) = (&source.info.key, &*source.info.from);
             if self.mirrors.get(key).is_none_or(|(seen, _)| seen.from != from) {
                 let saved = LastSeen::read(&self.dir, key, from);
                 self.mirrors.insert(key.clone(), (saved.clone(), saved));
             }
             let Some((seen, saved)) = self.mirrors.get_mut(key) else { continue };
-            seen.update(source);
+            seen.update(source, group_view(view, source, now).as_ref());
             // The times alone are not worth a write while the mirror runs and nothing arrives.
             let is_running = source.condition.status == Status::Running;
             if !is_draining && (seen.ends != saved.ends || (!is_running && seen != saved)) {

@@ -54,7 +54,7 @@ impl Observer {
         }
         self.announcer.log_changes(&shards, &findings);
         self.board.update(shards, findings);
-        self.recorder.update(&self.board.overview().sources, self.draining.get());
+        self.recorder.update(&self.board.overview(), self.board.now(), self.draining.get());
         if let Some(notifier) = &mut self.notifier {
             notifier.update(&self.board.overview(), self.board.now(), self.draining.get());
         }

@@ -94,6 +94,11 @@ fn any_member_tells_the_errors_the_lag_and_the_loss_of_the_whole_group() {
     let missing = format!("partition {theirs}: upstream offsets 3 to 3");
     let report = [missing.as_str(), "nothing else that upstream had at", "were last synced at"];
     until_says(&mut rig.fleet, 0, &["cutover", "--source", SOURCE, "--dry-run"], 4, &report);
+    // The member that has seen this end is gone.
+    let seen = rig.fleet.homes[0].state_dir().join("mirror.seen");
+    let end = format!("\"{theirs}\":4");
+    rig.fleet.until("the end", |_| fs::read_to_string(&seen).is_ok_and(|it| it.contains(&end)));
+    rig.fleet.stop(1);
     let (code, text) = run(&rig.fleet, 0, &["cutover", "--source", SOURCE, "--force"]);
     assert!(code == 0 && report.iter().all(|it| text.contains(it)), "{text}");
 }
