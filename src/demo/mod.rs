@@ -11,6 +11,7 @@
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 pub mod compare;
+mod failover;
 mod routing;
 mod summary;
 mod testbed;
@@ -88,6 +89,7 @@ impl DemoOptions {
     pub fn run(&self) -> Exit {
         match &self.demo {
             Some(DemoCommand::Routing(args)) => routing::run(args),
+            Some(DemoCommand::Failover(args)) => failover::run(args),
             None => run_between(&self.args, self.versions),
         }
     }
@@ -107,6 +109,8 @@ pub(crate) struct Versions {
 enum DemoCommand {
     /// Route webhooks to topics by event type, killing the daemon on the way
     Routing(routing::RoutingArgs),
+    /// Crash a primary, cut over, fail back and cut over again, and check every report
+    Failover(failover::FailoverArgs),
 }
 
 /// Runs the demonstration; [`Exit::Ok`] only if nothing was lost, duplicated or reordered.

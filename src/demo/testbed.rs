@@ -27,7 +27,7 @@ pub const TOPIC: &str = "events";
 const CONFIG: &str = "tidegate.toml";
 /// Built-in brokers append nothing once a connection is gone, so a short wait is enough; the
 /// default for real ones is 2 s.
-const SETTLE: &str = "200ms";
+pub(super) const SETTLE: &str = "200ms";
 /// Messages of a batch, at most.
 const BACKLOG_BATCH: u64 = 1_000;
 const LIVE_BATCH: u64 = 200;

@@ -506,7 +506,7 @@ impl Control {
         self.with_partition(stream, topic, partition, |partition| partition.lose_tail(count))
     }
 
-    fn core(&self) -> CoreGuard<'_> {
+    pub(crate) fn core(&self) -> CoreGuard<'_> {
         self.shared.core.lock()
     }
 

@@ -1,4 +1,4 @@
-//! Direct access to consumer groups, for tests that play their consumers.
+//! Direct access to consumer groups, for the tests and the demo that play their consumers.
 
 use iggy_binary_protocol::WireName;
 
@@ -18,6 +18,7 @@ impl Core {
     }
 
     /// `None` if there is no such group.
+    #[cfg(test)]
     pub(crate) fn group_members(&mut self, (stream, topic, name): Names<'_>) -> Option<usize> {
         let groups = &mut self.streams.named_mut(stream)?.topics.named_mut(topic)?.groups;
         Some(groups.named_mut(name)?.members.len())

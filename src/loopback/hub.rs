@@ -25,7 +25,7 @@ pub(super) struct Hub {
 }
 
 /// The locked core.
-pub(super) struct CoreGuard<'a> {
+pub(crate) struct CoreGuard<'a> {
     hub: &'a Hub,
     core: MutexGuard<'a, Core>,
 }

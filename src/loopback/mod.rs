@@ -19,7 +19,6 @@ mod control;
 pub mod core;
 pub mod faults;
 pub mod frame;
-#[cfg(test)]
 mod groups;
 mod hashing;
 mod hub;

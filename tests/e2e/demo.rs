@@ -138,3 +138,17 @@ fn every_webhook_of_the_routing_demo_is_in_its_topic() {
     assert!(column("repeated").iter().any(|count| *count != 0), "{result}");
     assert!(is_empty(directory.path()));
 }
+
+#[test]
+fn the_failover_demo_accounts_for_every_message() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (ended, output) = end(demo(directory.path(), &["failover", "--json"], &[]));
+    assert!(ended.status.success(), "{}: {output}", ended.status);
+    // Only east has 80 messages. The group reads 50 of them, in the partition where it lags.
+    let expected = serde_json::json!({
+        "produced": 16_200, "consumed": 16_050, "repeated": 200, "only_old_primary": 30,
+        "destroyed": 120, "unaccounted": 0, "false_claims": [],
+    });
+    assert_eq!(serde_json::from_str::<Value>(&output).expect("one JSON object"), expected);
+    assert!(is_empty(directory.path()));
+}
