@@ -211,3 +211,23 @@ fn the_loss_report_survives_a_restart() {
     await_reason(&daemon, "upstream_unreachable");
     rig.says(&with(&CUTOVER, &["--dry-run"]), 4, &["upstream offsets 20 to 29"]);
 }
+
+#[test]
+fn a_partition_without_agreement_needs_force_and_then_a_named_position() {
+    let mut rig = Rig::new(&Pair::start(), 2, 20);
+    rig.config = rig.config.clone().up("settle", "100ms");
+    rig.mirror().stop();
+    rig.says(&CUTOVER, 0, &[]);
+    let topic = rig.topic.to_string();
+    rig.says(&["state", "reset", "--source", "mirror", "--yes", "--topic", &topic], 0, &[]);
+    rig.write(&*rig.pair.up, 1, 20..40);
+    rig.write(&*rig.pair.down, 1, 100..105);
+    let report = rig.json(&FAILBACK, 1);
+    assert_eq!([&report["result"], &report["obstacles"][0]["kind"]], ["refused", "no_agreement"]);
+    rig.says(&with(&FAILBACK, &["--force"]), 1, &["no daemon is seen", "from down to up"]);
+
+    let mut daemon = rig.start();
+    daemon.wait_for_reason(LIMIT, &rig.topic, 1, "nonempty_destination");
+    rig.says(&with(&REBUILD, &["--topic", &topic, "--accept-tail", "1:20"]), 0, &[]);
+    eventually(LIMIT, "the new messages", || when(rig.pair.up.end(&rig.topic, 1) == 45));
+}

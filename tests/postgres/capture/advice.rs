@@ -176,6 +176,35 @@ fn accept_gap_applies_to_the_sources_that_it_names() {
 }
 
 #[test]
+fn a_running_daemon_accepts_one_gap() {
+    let stage = Stage::new(ORDERS, BOUND).after_one();
+    let file = stage.home.config_file().display().to_string();
+    let order = |words: &[&str]| {
+        let (code, out, err) = stage.home.run(&[words, &["--config", &file]].concat());
+        assert_eq!(code, 0, "{out}{err}");
+    };
+    let drop_slot = || {
+        stage.released();
+        stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
+    };
+    drop_slot();
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "slot_missing");
+    order(&["restart", "shop", "--accept-gap"]);
+    stage.reason(&mut daemon, "");
+    stage.delivers(&mut daemon, &[1, 9]);
+    stage.wait_confirmed_of(&mut daemon, "shop");
+    gap(&daemon);
+
+    order(&["pause", "shop"]);
+    drop_slot();
+    order(&["resume", "shop"]);
+    stage.reason(&mut daemon, "slot_missing");
+    order(&["state", "reset", "--source", "shop", "--yes"]);
+    stage.reason(&mut daemon, "");
+}
+
+#[test]
 fn accept_gap_applies_to_a_start_that_is_retried_and_not_to_a_later_one() {
     let (mut stage, port) = (Stage::new(ORDERS, BOUND).after_one(), Port::hold());
     let drop_slot = |stage: &Stage| {
