@@ -159,6 +159,20 @@ impl ReadBuffer {
         Some(chunk)
     }
 
+    /// No read is in progress.
+    pub fn is_waiting(&self) -> bool {
+        self.reading.is_none()
+    }
+
+    /// Frees the input. The next credit still has to cover a message that was announced.
+    pub fn discard(&mut self) {
+        let oversized = match self.oversized {
+            announced @ Oversized::Announced { .. } => announced,
+            _ => Oversized::None,
+        };
+        *self = ReadBuffer { oversized, ..ReadBuffer::default() };
+    }
+
     /// Keeps the unread `rest` of a chunk.
     pub fn put_back(&mut self, rest: Bytes) {
         if !rest.is_empty() {

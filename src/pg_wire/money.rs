@@ -12,7 +12,11 @@ pub(crate) const SETTINGS: &str = "SET lc_monetary TO 'C'; BEGIN; COMMIT; RESET 
     SELECT pg_catalog.set_config('lc_monetary', 'C', false) \
     WHERE pg_catalog.scale(1::pg_catalog.money::pg_catalog.numeric) = 2";
 
-/// Whether [`SETTINGS`] failed because the database's encoding lacks the currency's symbol. No
+/// Whether `C` keeps the scale of the session's currency.
+pub(crate) const HAS_TWO_DECIMALS: &str =
+    "SELECT pg_catalog.scale(1::pg_catalog.money::pg_catalog.numeric) = 2";
+
+/// Whether one of these failed because the database's encoding lacks the currency's symbol. No
 /// application can use `money` in that locale, and the session continues with `C`.
 pub(crate) fn is_unusable_locale(error: &ServerError) -> bool {
     matches!(error.code.as_str(), "22P05" | "22021")

@@ -162,6 +162,9 @@ impl ServerInfo {
 /// The start-up state machine of one session. It is kept across a reconnect that it requests.
 pub struct Startup {
     config: StartupConfig,
+    /// libpq's `options`. The server applies them first, so `settings` override them.
+    options: String,
+    settings: &'static [(&'static str, &'static str)],
     phase: Phase,
     /// Whether this is the second attempt, with the opposite TLS choice.
     second: bool,
@@ -199,6 +202,8 @@ impl Startup {
     pub fn new(config: StartupConfig) -> Startup {
         Startup {
             config,
+            options: String::new(),
+            settings: PINNED_SETTINGS,
             phase: Phase::Fresh,
             second: false,
             earlier: None,
@@ -209,6 +214,13 @@ impl Startup {
             cancel_key: None,
             notices: Vec::new(),
         }
+    }
+
+    /// Adds libpq's `options`. A session that `may_be_pooled` sets only its encoding, which a
+    /// pooler keeps for each client.
+    pub(crate) fn with_options(self, options: &str, may_be_pooled: bool) -> Startup {
+        let settings = if may_be_pooled { &[("client_encoding", "UTF8")] } else { PINNED_SETTINGS };
+        Startup { options: options.to_owned(), settings, ..self }
     }
 
     /// Starts on a connected socket. Call it again after [`Step::Reconnect`].
@@ -310,7 +322,10 @@ impl Startup {
             settings.push(("replication", "database"));
         }
         settings.push(("application_name", &config.application_name));
-        settings.extend(PINNED_SETTINGS);
+        if !self.options.is_empty() {
+            settings.push(("options", &self.options));
+        }
+        settings.extend(self.settings);
         let frame =
             settings.iter().fold(Frame::untagged().u32(PROTOCOL), |frame, (name, value)| {
                 frame.text(name).text(value)

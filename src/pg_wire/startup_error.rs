@@ -166,7 +166,7 @@ fn refusal_advice(error: &ServerError) -> &'static str {
     let message = error.message.to_lowercase();
     if POOLERS.iter().any(|word| message.contains(word)) {
         return "a connection pooler is in front: name the database server itself, poolers do \
-                not pass on replication";
+                not pass on replication; for polling, remove options from the connection";
     }
     match error.code.as_str() {
         "28P01" => "check user and password; nothing else is wrong with the connection",

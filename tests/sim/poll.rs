@@ -176,8 +176,12 @@ impl Table {
         let of = |wanted| Messages::new(messages).filter(move |(tag, _)| *tag == wanted);
         let mut answer = Vec::new();
         for ((_, sql), (_, bind)) in of(b'P').zip(of(b'B')) {
-            self.write();
             let (sql, parameters) = (String::from_utf8_lossy(sql), parameters(bind));
+            if sql.contains("set_config") || sql.contains("SET transaction_isolation") {
+                answer.push(Rows::default());
+                continue;
+            }
+            self.write();
             let numbers = parameters.concat();
             let (low, high) =
                 numbers.split_at(if sql.contains(") > (") { self.width() } else { 0 });
@@ -185,7 +189,6 @@ impl Table {
             above.retain(|row| *self.key(row) > *low);
             above.sort_by_key(|row| self.key(row));
             answer.push(rows(match &sql {
-                sql if sql.contains("set_config") => Vec::new(),
                 sql if sql.contains("to_regclass") => vec![vec![OID]],
                 sql if sql.contains("DESC") => {
                     above.last().map(|it| self.key(it)).into_iter().collect()
@@ -305,5 +308,5 @@ fn wire(values: &[u64]) -> Vec<u8> {
 
 fn rows(rows: Vec<Vec<u64>>) -> Rows {
     let texts = |row: Vec<u64>| row.iter().map(|value| Some(value.to_string())).collect();
-    Rows { columns: Vec::new(), rows: rows.into_iter().map(texts).collect() }
+    Rows { columns: vec![String::new()], rows: rows.into_iter().map(texts).collect() }
 }

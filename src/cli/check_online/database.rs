@@ -12,9 +12,10 @@ use crate::ingest::postgres_cdc::setup::{
     Ask, Finding, Level, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
-use crate::ingest::postgres_poll::{catalog, columns, sql};
+use crate::ingest::postgres_poll::settings::{Settings, results};
+use crate::ingest::postgres_poll::{catalog, columns};
 use crate::pg_wire::query::{Rows, quote_literal};
-use crate::pg_wire::{Lsn, ServerError, money};
+use crate::pg_wire::{Lsn, ServerError};
 use crate::shard::driver::pg::link::{PgLink, PgLinkError};
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::{PgCommand, PgConnError};
@@ -155,17 +156,16 @@ pub(super) async fn ask_polled(plan: Arc<PollPlan>, resolver: Rc<Resolver>) -> D
 }
 
 async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding>, String> {
-    let settings = sql::settings(plan.custom_query.is_some());
-    let settings = answer(link, PgCommand::Query(settings)).await?;
-    if let Some(error) = settings.err().filter(|error| !money::is_unusable_locale(error)) {
-        return Err(error.to_string());
-    }
+    let settings = Settings::new(answer(link, PgCommand::Query(Settings::QUERY.into())).await?);
+    let settings = settings.map_err(|error| error.to_string())?;
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
     for table in &plan.tables {
-        let description = answer(link, PgCommand::Query(catalog::query(table))).await?;
+        let query = settings.simple(&catalog::query(table));
+        let description = answer(link, PgCommand::Query(query)).await?;
         match TableCheck::new(plan, table, description) {
             Ok(check) => {
-                let trial = answer(link, PgCommand::Write(check.trial())).await?;
+                let query = settings.extended(&check.trial());
+                let trial = answer(link, PgCommand::Write(query)).await?.map(results);
                 tables.extend(trial.iter().map(|rows| (table, check.columns(rows))));
                 findings.extend(check.findings(trial));
             }

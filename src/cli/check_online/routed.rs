@@ -20,7 +20,7 @@ pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> V
     let mut findings = match source.postgres().zip(survey.database(&plan.key)) {
         None => Vec::new(),
         Some((postgres, Database::Judged(found))) => {
-            let daemon = running.then_some(postgres.application_name.as_str());
+            let daemon = running.then_some(postgres.login().application_name);
             found.iter().filter_map(|found| judged(plan, found, daemon)).collect()
         }
         Some((_, Database::Unusable(cause))) => vec![unusable(plan, cause)],

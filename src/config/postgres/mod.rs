@@ -6,9 +6,10 @@
 //! either used or refused with advice. Errors never contain values, which may hold a password.
 //!
 //! * `conninfo` the two syntaxes; `parameters` what the values mean; `passfile` password files;
-//!   `roots` the default root certificate
+//!   `roots` the default root certificate; `login` the further start-up parameters
 
 mod conninfo;
+mod login;
 mod parameters;
 mod passfile;
 mod roots;
@@ -48,7 +49,8 @@ pub struct PostgresPlan {
     pub channel_binding: ChannelBinding,
     /// A password file to use instead of the default one.
     pub passfile: Option<PathBuf>,
-    /// Shown in `pg_stat_activity`. Default `tidegate`.
+    /// Shown in `pg_stat_activity`. Default `tidegate`. After a NUL follow further parameters of
+    /// the login, such as `options`.
     pub application_name: String,
     /// The timeout for connecting, TLS and login, per host. Default 10 s.
     pub connect_timeout: Duration,

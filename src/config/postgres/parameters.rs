@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::conninfo::{EXAMPLE, Raw};
+use super::login::Login;
 use super::{
     ChannelBinding, ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode, TargetSession,
     error,
@@ -44,6 +45,7 @@ const USED: &[&str] = &[
     "connect_timeout",
     "application_name",
     "fallback_application_name",
+    "options",
     "keepalives",
     "keepalives_idle",
     "keepalives_interval",
@@ -68,7 +70,6 @@ const REFUSED: &[(&str, &str)] = &[
     ("gsslib", "remove it; GSSAPI is not available"),
     ("hostaddr", "write the address as host"),
     ("krbsrvname", "remove it; GSSAPI is not available"),
-    ("options", "remove it; the session's settings are fixed so that values keep their form"),
     ("replication", "remove it; it is set where it is needed"),
     ("require_auth", "remove it; a password in clear needs TLS or allow_cleartext_password"),
     ("requirepeer", "remove it; protect the socket by the rights of its directory"),
@@ -144,6 +145,9 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
     let tls = Tls::read(&raw, hosts.iter().all(PostgresHost::is_local))?;
     let name = plain(&raw, "application_name")?;
     let name = name.or(plain(&raw, "fallback_application_name")?);
+    let options = plain(&raw, "options")?.unwrap_or_default();
+    let application_name = name.as_deref().unwrap_or("tidegate");
+    let login = Login { application_name, options: &options, may_be_pooled: false };
     let wait = number(&raw, "connect_timeout", 1..=3600, "seconds")?;
     Ok(PostgresPlan {
         hosts,
@@ -156,7 +160,7 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
         client_cert: tls.client_cert,
         channel_binding: tls.channel_binding,
         passfile: path(&raw, "passfile")?,
-        application_name: name.unwrap_or_else(|| "tidegate".to_owned()),
+        application_name: login.pack(),
         connect_timeout: Duration::from_secs(wait.unwrap_or(10)),
         keepalives: number(&raw, "keepalives", 0..=1, "0 or 1")? != Some(0),
         keepalives_idle: keepalive_seconds(&raw, "keepalives_idle")?,

@@ -154,7 +154,6 @@ fn every_parameter_is_used_fixed_or_refused_with_a_reason() {
     for (bad, reason) in [
         ("client_encoding=LATIN1", "another value of client_encoding"),
         ("gssencmode=require", "another value of gssencmode"),
-        ("options='-c x=y'", "the session's settings are fixed"),
         ("hostaddr=10.0.0.1", "write the address as host"),
         ("replication=database", "it is set where it is needed"),
         ("service=x", "write the parameters of the service here"),

@@ -93,7 +93,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let routing = &delivery.routing;
     let routed = [&routing.topic_column, &routing.stream_column, &routing.partition_key_column];
     let plan = PollPlan {
-        postgres: Arc::new(postgres?),
+        postgres: Arc::new(postgres?.into_pooled()),
         tables,
         written_tables: written.into_iter().map(|(_, text)| text.value).collect(),
         tracking_column,

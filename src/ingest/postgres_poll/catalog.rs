@@ -9,6 +9,7 @@ use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres_cdc::setup::fixes::quoted;
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
 use crate::pg_wire::query::{Rows, quote_literal};
+use crate::status::advice::sql_name;
 
 /// Columns of a primary key. The checkpoint holds their names.
 const MAX_KEY_COLUMNS: usize = 8;
@@ -35,7 +36,8 @@ pub(crate) fn query(table: &TableName) -> String {
          c.relkind IN ('v', 'm', 'f') OR EXISTS (SELECT FROM pg_subscription_rel \
           WHERE srrelid = c.oid) AS is_written_elsewhere, \
          row_security_active(c.oid) AS has_row_security, \
-         has_table_privilege(c.oid, 'SELECT') AS may_select, \
+         has_column_privilege(c.oid, a.attnum, 'SELECT') AS may_select, \
+         has_column_privilege(c.oid, -2::int2, 'SELECT') IS FALSE AS hides_xmin, \
          has_table_privilege(c.oid, 'DELETE') AS may_delete, \
          has_column_privilege(c.oid, a.attnum, 'UPDATE') AS may_update, \
          a.attnum, a.attname, a.atttypid, a.atttypmod, a.attnotnull, \
@@ -113,6 +115,7 @@ pub(super) struct Layout {
     /// No index rules out two rows with one key. A cursor would skip the second, and a commit
     /// would delete or mark it unsent, so each page looks for them.
     pub may_repeat_keys: bool,
+    pub has_custom_query: bool,
 }
 
 impl Layout {
@@ -151,6 +154,7 @@ impl Layout {
             may_repeat_keys: plan.custom_query.is_some()
                 || tracking.is("has_children")
                 || plan.primary_key_column.is_some() && !is_unique,
+            has_custom_query: plan.custom_query.is_some(),
             table: table.clone(),
             identity: Identity {
                 system_id: tracking.text("system_id").parse().unwrap_or(0),
@@ -178,9 +182,46 @@ impl Layout {
         self.tracking().number("seqrelid")
     }
 
+    /// Reading runs SQL of the application: a custom query, a view or a policy.
+    pub fn runs_users_sql(&self) -> bool {
+        let facts = self.tracking();
+        self.has_custom_query || !facts.is("is_table") || facts.is("has_row_security")
+    }
+
+    /// The SELECT privilege that the role lacks, with its columns unless it lacks them all.
+    fn missing_select(&self, plan: &PollPlan) -> Option<String> {
+        let is_read = |it: &&Column| {
+            self.key.iter().chain(&self.processed).any(|own| own.name() == it.name())
+                || !self.has_custom_query && self.filter.sends(it.name())
+        };
+        let denied = self.columns.iter().filter(is_read).filter(|it| !it.is("may_select"));
+        let mut names: Vec<String> = denied.map(|it| sql_name(it.name())).collect();
+        if plan.is_destructive() && self.tracking().is("hides_xmin") {
+            names.push("xmin".into());
+        }
+        let lacks_all =
+            self.filter.is_empty() && !self.columns.iter().any(|it| it.is("may_select"));
+        let list = if lacks_all { String::new() } else { format!(" ({})", names.join(", ")) };
+        (!names.is_empty()).then(|| format!("SELECT{list}"))
+    }
+
     /// An index begins with the tracking column.
     pub fn is_indexed(&self) -> bool {
         self.tracking().get("is_unique").is_some()
+    }
+
+    /// Whether `column` is left out because it is generated, as logical replication leaves it out.
+    /// It is sent if the configuration names it or needs it.
+    pub fn leaves_out(&self, plan: &PollPlan, column: &Column) -> bool {
+        let name = column.name();
+        let is_needed = self.primary_key.iter().any(|it| it == name)
+            || self.filter.names(name)
+            || plan.has_iggy_envelope
+            || plan.custom_query.is_some()
+            || plan.columns.is_label(name)
+            || plan.routing_columns.iter().any(|it| it == name)
+            || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);
+        column.is("is_generated") && self.filter.sends(name) && !is_needed
     }
 
     /// The leading columns of a page, which are not part of the message.
@@ -204,8 +245,10 @@ impl Layout {
             Some(refusal("privilege_missing", found, "", &fix))
         };
         let is_random = RANDOM.iter().any(|call| facts.text("default_value").contains(call));
+        if let Some(right) = self.missing_select(plan) {
+            return denied(&right);
+        }
         match &self.processed {
-            _ if !facts.is("may_select") => denied("SELECT"),
             _ if is_random && !plan.is_destructive() => {
                 let found = format!(
                     "{:?} of {table} is a random UUID, and rows below the cursor are never read",
@@ -269,6 +312,12 @@ impl Layout {
             let found = format!("{name:?} of {table} has no unique index");
             let fix = "rows that share it and their tracking value stop the table; make it unique";
             warn("key_not_unique", found, fix.into());
+        }
+        let generated = self.columns.iter().filter(|it| self.leaves_out(plan, it));
+        let generated: Vec<&str> = generated.map(Column::name).collect();
+        if !generated.is_empty() {
+            let found = format!("the generated columns {generated:?} of {table} are not sent");
+            warn("generated_columns", found, "to send them, name them in include_columns".into());
         }
         if tracking.is("has_row_security") {
             let found = format!("row-level security of {table} applies to the role");

@@ -36,7 +36,7 @@ impl<'p> TableCheck<'p> {
             (low.as_ref(), None),
             (0, UnixMicros(0)),
         ));
-        sql::encode(&statements)
+        sql::encode(&self.layout, &statements)
     }
 
     /// The columns of the table's messages, given the answer to [`TableCheck::trial`].

@@ -2,6 +2,7 @@
 //!
 //! It has a session of its own, because the reading session stands still under back-pressure.
 
+use super::settings::Settings;
 use super::sql;
 use super::table::Table;
 use crate::config::PollPlan;
@@ -11,8 +12,8 @@ use crate::ingest::pg_session::Session;
 use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 
-/// The index of a table and the journal offset that its statement covers; `None` for the settings.
-type Purpose = Option<(usize, u64)>;
+/// The index of a table and the journal offset that its statement covers.
+type Purpose = (usize, u64);
 
 /// A commit in progress.
 #[derive(Default)]
@@ -50,7 +51,7 @@ impl Committer {
     pub fn advance(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        plan: &PollPlan,
+        (plan, settings): (&PollPlan, &Settings),
         tables: &[Table],
         is_reading: bool,
     ) {
@@ -70,10 +71,10 @@ impl Committer {
                     return self.session.dial(cx, &plan.postgres, false);
                 }
                 (Some((versions, until)), Some(layout)) => {
-                    let purpose = Some((round.next_table, until));
+                    let purpose = (round.next_table, until);
                     round.next_table += 1;
-                    let messages = sql::encode(&sql::commit(layout, versions));
-                    return self.session.extended_query(cx, purpose, messages);
+                    let messages = sql::encode(layout, &sql::commit(layout, versions));
+                    return self.session.extended_query(cx, purpose, settings.extended(&messages));
                 }
             }
             round.next_table += 1;
@@ -102,12 +103,9 @@ impl Committer {
                 }
             }
             _ if self.session.is_closed() => {}
-            PgEvent::Up(server) => {
-                self.session.handle_up(server);
-                self.session.query(cx, None, sql::settings(true));
-            }
+            PgEvent::Up(server) => self.session.handle_up(server),
             PgEvent::Answer(answer) => {
-                let Some((index, until)) = self.session.answered().flatten() else { return };
+                let Some((index, until)) = self.session.answered() else { return };
                 let table = &mut tables[index];
                 match (outcome(answer), &mut self.round) {
                     (Ok(()), _) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::catalog::Layout;
 use super::key::{RowIds, texts};
-use crate::config::{EnvelopePlan, PollPlan, Tables};
+use crate::config::{PollPlan, Tables};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
@@ -252,14 +252,8 @@ fn relation(
             relations.learn_type(type_oid, schema, name).map_err(protocol)?;
         }
         let key = layout.primary_key.iter().any(|column| column == name);
-        let is_needed = key
-            || plan.has_iggy_envelope
-            || plan.custom_query.is_some()
-            || plan.columns.is_label(name)
-            || plan.routing_columns.iter().any(|column| column == name)
-            || matches!(&plan.envelope, EnvelopePlan::Column { column, .. } if column == name);
-        let keeps = is_needed || !known.is_some_and(|column| column.is("is_generated"));
-        let keeps = keeps && layout.filter.sends(name);
+        let keeps =
+            layout.filter.sends(name) && !known.is_some_and(|it| layout.leaves_out(plan, it));
         drafts.extend(keeps.then_some(ColumnDraft { name, type_oid, key }));
         is_kept.push(keeps);
     }

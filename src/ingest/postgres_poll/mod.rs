@@ -3,7 +3,8 @@
 //! One session serves the tables in turn, one request at a time. A [`table`] decides its next
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
 //! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them
-//! when they are no longer [`unacked`].
+//! when they are no longer [`unacked`]. Each request carries its own [`settings`], and a page that
+//! meets back-pressure ends in a [`stall`].
 
 pub(crate) mod catalog;
 pub(crate) mod check;
@@ -15,7 +16,9 @@ pub(crate) mod import;
 mod key;
 mod progress;
 mod scan;
+pub(crate) mod settings;
 pub(crate) mod sql;
+mod stall;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -27,6 +30,8 @@ use bytes::Buf;
 
 use self::committer::Committer;
 use self::progress::{FORMAT, MAX_JOURNAL_BYTES, SavedTable};
+use self::settings::Settings;
+use self::stall::Stall;
 use self::table::{Request, Table};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::pg_io::{PgConnError, PgConnId, PgEvent};
@@ -41,7 +46,6 @@ use super::source::{
 use crate::batch::FeedId;
 use crate::config::{MAX_POLLED_TABLES, PollPlan, SourceMode, TableName};
 use crate::pg_wire::frame::{HEADER, Messages};
-use crate::pg_wire::money;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{ServerError, data_row};
 use crate::statefile::routed::Checkpoint;
@@ -51,6 +55,8 @@ use crate::time::Millis;
 
 /// Bytes of the position text, as the state file limits it.
 const MAX_POSITION_TEXT: usize = 1024;
+/// The SQLSTATE with which `idle_session_timeout` ends a session.
+const IDLE_SESSION: &str = "57P05";
 
 /// What a query of the reading session is for, with the index of its table.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +75,9 @@ pub(crate) struct PostgresPoll {
     /// Positions of tables that are no longer listed, so that they resume when listed again.
     unlisted: Vec<SavedTable>,
     session: Session<Purpose>,
+    settings: Settings,
     buffer: ReadBuffer,
+    stall: Stall,
     committer: Committer,
     /// The table that is asked first for the next request.
     next_table: usize,
@@ -106,7 +114,9 @@ impl PostgresPoll {
             tables,
             unlisted: saved,
             session: Session::new(reading),
+            settings: Settings::default(),
             buffer: ReadBuffer::default(),
+            stall: Stall::default(),
             committer: Committer::new(committing),
             next_table: 0,
             is_started: false,
@@ -119,7 +129,8 @@ impl PostgresPoll {
 
     /// Sends the request of the next table that has one, if the session is free.
     fn send_request(&mut self, cx: &mut SourceCtx<'_>) {
-        if !self.session.is_up() || self.session.outstanding().is_some() {
+        if !self.session.is_up() || self.session.outstanding().is_some() || self.stall.awaits_credit
+        {
             return;
         }
         let (count, first) = (self.tables.len(), self.next_table);
@@ -131,21 +142,27 @@ impl PostgresPoll {
             match table.poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count)) {
                 None => continue,
                 Some(Request::Describe(sql)) => {
-                    self.session.query(cx, Purpose::Describe(index), sql)
+                    self.session.query(cx, Purpose::Describe(index), self.settings.simple(&sql))
                 }
-                Some(Request::Prepare(it)) => {
-                    self.session.extended_query(cx, Purpose::Prepare(index), it)
-                }
+                Some(Request::Prepare(it)) => self.session.extended_query(
+                    cx,
+                    Purpose::Prepare(index),
+                    self.settings.extended(&it),
+                ),
                 Some(Request::Probe(_) | Request::Page(_)) if !self.check_columns(cx, index) => {
                     continue;
                 }
                 Some(Request::Probe(_)) if !self.check_routing(cx, index) => continue,
-                Some(Request::Probe(it)) => {
-                    self.session.extended_query(cx, Purpose::Probe(index), it)
-                }
-                Some(Request::Page(it)) => {
-                    self.session.extended_query(cx, Purpose::Page(index), it)
-                }
+                Some(Request::Probe(it)) => self.session.extended_query(
+                    cx,
+                    Purpose::Probe(index),
+                    self.settings.extended(&it),
+                ),
+                Some(Request::Page(it)) => self.session.extended_query(
+                    cx,
+                    Purpose::Page(index),
+                    self.settings.extended(&it),
+                ),
             }
             self.next_table = index + 1;
             return;
@@ -198,11 +215,15 @@ impl PostgresPoll {
     }
 
     fn handle_answer(&mut self, cx: &mut SourceCtx<'_>, answer: Result<Vec<Rows>, ServerError>) {
-        self.buffer = ReadBuffer::default();
-        match (self.session.answered(), answer) {
-            (None, _) | (Some(Purpose::Settings), Ok(_)) => {}
-            (Some(Purpose::Settings), Err(error)) if money::is_unusable_locale(&error) => {}
-            (Some(Purpose::Settings), Err(error)) => cx.warn(format!("session settings: {error}")),
+        if self.paging().is_some() {
+            (self.buffer, self.stall) = Default::default();
+        }
+        match (self.session.answered(), answer.map(settings::results)) {
+            (None, _) => {}
+            (Some(Purpose::Settings), answer) => match Settings::new(answer) {
+                Ok(settings) => self.settings = settings,
+                Err(error) => cx.warn(format!("session settings: {error}")),
+            },
             (
                 Some(
                     Purpose::Describe(n)
@@ -237,13 +258,16 @@ impl PostgresPoll {
             PgEvent::Down(cause) => {
                 let was_closed = self.session.is_closed() || cause == PgConnError::Closed;
                 self.session.handle_down();
+                if cause.server().is_some_and(|error| error.code == IDLE_SESSION) {
+                    self.restart_tables();
+                    return Ok(());
+                }
                 return if was_closed { Ok(()) } else { Err(disconnected(&cause)) };
             }
             _ if self.session.is_closed() => {}
             PgEvent::Up(server) => {
                 self.session.handle_up(server);
-                let settings = sql::settings(self.plan.custom_query.is_some());
-                self.session.query(cx, Purpose::Settings, settings);
+                self.session.query(cx, Purpose::Settings, Settings::QUERY.into());
             }
             PgEvent::Answer(answer) => self.handle_answer(cx, answer),
             PgEvent::Chunk(chunk) => self.buffer.handle_chunk(chunk),
@@ -257,6 +281,26 @@ impl PostgresPoll {
             PgEvent::Notice(_) | PgEvent::CopyStarted | PgEvent::CopyEnded(_) => {}
         }
         Ok(())
+    }
+
+    /// Prepares for a new session, which may lead to another server.
+    fn restart_tables(&mut self) {
+        self.buffer.discard();
+        self.tables.iter_mut().for_each(Table::restart);
+    }
+
+    /// Ends the session, and with it the query, of a page that has waited too long for credits.
+    fn watch_page(&mut self, cx: &mut SourceCtx<'_>) {
+        let is_waiting = self.paging().is_some() && self.buffer.is_waiting();
+        match self.stall.deadline(cx.now.mono, is_waiting) {
+            None => {}
+            Some(at) if at > cx.now.mono => cx.request(Action::Wake(at)),
+            Some(_) => {
+                self.stall.give_up();
+                self.session.close(cx);
+                self.restart_tables();
+            }
+        }
     }
 
     /// The table whose page is being read.
@@ -362,12 +406,15 @@ impl Source for PostgresPoll {
                 let event = redact::event(&self.plan.columns, event);
                 self.committer.handle_event(cx, &mut self.tables, event);
             }
+            SourceEvent::Credit { .. } if self.stall.awaits_credit => {
+                (self.buffer, self.stall.awaits_credit) = (ReadBuffer::default(), false);
+            }
             SourceEvent::Credit { linger } => {
                 self.session.command(cx, self.buffer.handle_credit(linger));
             }
             _ => return Ok(()),
         }
-        self.committer.advance(cx, &self.plan, &self.tables, self.is_started);
+        self.committer.advance(cx, (&self.plan, &self.settings), &self.tables, self.is_started);
         self.follow_destinations(cx);
         self.send_request(cx);
         Ok(())
@@ -376,6 +423,7 @@ impl Source for PostgresPoll {
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         self.follow_destinations(cx);
         if self.is_started {
+            self.watch_page(cx);
             self.session.dial(cx, &self.plan.postgres, false);
             let was_paging = self.paging().is_some();
             self.send_request(cx);
@@ -390,16 +438,18 @@ impl Source for PostgresPoll {
 
     fn stop(&mut self, cx: &mut SourceCtx<'_>, why: Stop) {
         (self.is_started, self.is_closed) = (false, why == Stop::Close);
-        self.buffer = ReadBuffer::default();
+        (self.buffer, self.stall) = Default::default();
         self.session.close(cx);
         match why {
-            Stop::Drain => self.committer.advance(cx, &self.plan, &self.tables, false),
+            Stop::Drain => {
+                self.committer.advance(cx, (&self.plan, &self.settings), &self.tables, false)
+            }
             _ => self.committer.stop(cx),
         }
     }
 
     fn input(&self) -> Input {
-        self.buffer.input(self.paging().is_some())
+        self.buffer.input(self.paging().is_some() || self.stall.awaits_credit)
     }
 
     fn unsealed(&self) -> Unsealed {
@@ -407,7 +457,10 @@ impl Source for PostgresPoll {
         Unsealed { moves_position, ..Unsealed::default() }
     }
 
-    fn sealed(&mut self, id: BatchId, _: u64) {
+    fn sealed(&mut self, id: BatchId, messages: u64) {
+        if messages > 0 {
+            self.stall.handle_messages();
+        }
         self.tables.iter_mut().for_each(|table| table.progress.seal(id));
     }
 
@@ -434,7 +487,7 @@ impl Source for PostgresPoll {
             return cx.request(Action::Committed(Err("the daemon is stopping".into())));
         }
         self.committer.begin();
-        self.committer.advance(cx, &self.plan, &self.tables, self.is_started);
+        self.committer.advance(cx, (&self.plan, &self.settings), &self.tables, self.is_started);
     }
 
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {

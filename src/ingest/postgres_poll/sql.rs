@@ -4,23 +4,12 @@
 
 use super::catalog::{Column, Layout};
 use super::key::Key;
+use super::settings;
 use crate::config::{PollPlan, QueryToken, TableName};
 use crate::pg_wire::data_row::Values;
-use crate::pg_wire::money;
 use crate::pg_wire::query::{self, Rows, quote_identifier, quote_literal};
 use crate::time::UnixMicros;
 
-/// Run after each login. A locked table must not hold up the others, and a DELETE must skip a row
-/// that is updated meanwhile instead of failing. The lock timeout is below the server's default
-/// `deadlock_timeout`, so that in a deadlock our statement fails and not the application's.
-const SETTINGS: &str = "SET lock_timeout = '500ms'; \
-     SET default_transaction_isolation = 'read committed'";
-/// Replaces the empty `search_path` of the login by the one that is set for the role or database.
-const ROLE_SEARCH_PATH: &str = "SELECT set_config('search_path', coalesce((SELECT substr(it, 13) \
-     FROM pg_db_role_setting, unnest(setconfig) it WHERE starts_with(it, 'search_path=') \
-     AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user)) \
-     AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())) \
-     ORDER BY setrole DESC, setdatabase DESC LIMIT 1), '\"$user\", public'), false)";
 /// The portal of a page. The driver reads the rows of a named portal against credits.
 const PAGE_PORTAL: &str = "page";
 /// Disables sorting until the end of the transaction, and returns no row. A sort that cannot be
@@ -34,11 +23,15 @@ const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
      THEN txid_status(txid_current_if_assigned() - age(t.xmin)) = 'in progress' END";
 const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
-/// The settings of a session. One that `runs_users_sql`, a custom query or the triggers of a
-/// table, resolves names as the role's other sessions do.
-pub(crate) fn settings(runs_users_sql: bool) -> String {
-    let search_path = if runs_users_sql { ROLE_SEARCH_PATH } else { "" };
-    format!("{SETTINGS}; {search_path}; {}", money::SETTINGS)
+/// What a statement does, which decides the settings that it runs under.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Kind {
+    #[default]
+    Read,
+    /// Reads a configured value, which is in UTC unless it names a zone.
+    Resolve,
+    /// Changes rows, and may run triggers.
+    Commit,
 }
 
 /// One statement with its parameters.
@@ -46,11 +39,12 @@ pub(crate) fn settings(runs_users_sql: bool) -> String {
 pub(crate) struct Statement {
     sql: String,
     parameters: Vec<String>,
+    kind: Kind,
 }
 
 impl Statement {
     fn plain(sql: String) -> Statement {
-        Statement { sql, parameters: Vec::new() }
+        Statement { sql, ..Statement::default() }
     }
 
     /// Adds a parameter and returns its placeholder.
@@ -66,9 +60,19 @@ impl Statement {
         format!("({}) {operator} ({})", columns.join(", "), values.join(", "))
     }
 
-    fn encode(&self, portal: &str, out: &mut Vec<u8>) {
+    fn encode(&self, layout: &Layout, portal: &str, out: &mut Vec<u8>) {
+        let (role_settings, sql) = match (self.kind, layout.runs_users_sql()) {
+            (Kind::Commit, _) => (Some(settings::ROLE_PATH_AND_ZONE), None),
+            (_, false) => (None, None),
+            (Kind::Resolve, true) => (Some(settings::ROLE_PATH), None),
+            (Kind::Read, true) => {
+                let sql = settings::with_fixed_text(&self.sql, layout.has_custom_query);
+                (Some(settings::ROLE_PATH_AND_ZONE), Some(sql))
+            }
+        };
+        role_settings.into_iter().for_each(|sql| settings::encode_silent(sql, out));
         let parameters: Vec<Option<&str>> = self.parameters.iter().map(|it| Some(&**it)).collect();
-        out.extend(query::parse("", &self.sql));
+        out.extend(query::parse("", sql.as_ref().unwrap_or(&self.sql)));
         // A query of 64 KiB has too few placeholders, and a journal too few bytes, to fail here.
         out.extend(query::bind(portal, "", &parameters).expect("parameters fit a Bind"));
         out.extend(query::describe_portal(portal));
@@ -76,24 +80,21 @@ impl Statement {
     }
 
     /// The messages that run this page. `by_index`: see [`can_follow_index`].
-    pub(super) fn into_page(self, by_index: bool) -> Vec<u8> {
+    pub(super) fn into_page(self, layout: &Layout, by_index: bool) -> Vec<u8> {
         let mut out = Vec::new();
         if by_index {
-            // Without Describe, because a RowDescription would be taken for that of the page.
-            out.extend(query::parse("", NO_SORT));
-            out.extend(query::bind("", "", &[]).expect("there are no parameters"));
-            out.extend(query::execute("", 0));
+            settings::encode_silent(NO_SORT, &mut out);
         }
-        self.encode(PAGE_PORTAL, &mut out);
+        self.encode(layout, PAGE_PORTAL, &mut out);
         out.extend(query::sync());
         out
     }
 }
 
 /// The messages that run the statements in one transaction, each with a snapshot of its own.
-pub(crate) fn encode(statements: &[Statement]) -> Vec<u8> {
+pub(super) fn encode(layout: &Layout, statements: &[Statement]) -> Vec<u8> {
     let mut out = Vec::new();
-    statements.iter().for_each(|statement| statement.encode("", &mut out));
+    statements.iter().for_each(|statement| statement.encode(layout, "", &mut out));
     out.extend(query::sync());
     out
 }
@@ -160,7 +161,7 @@ fn not_in_the_future(tracking: &Column) -> String {
 pub(super) fn resolve(layout: &Layout, text: &str) -> Statement {
     let (table, tracking) = (table_name(&layout.table), &order(layout)[0]);
     let sql = format!("SELECT coalesce($1, (SELECT {tracking} FROM {table} t LIMIT 0))");
-    Statement { sql, parameters: vec![text.to_owned()] }
+    Statement { sql, parameters: vec![text.to_owned()], kind: Kind::Resolve }
 }
 
 /// Further columns with the state of an increasing sequence. `pg_sequence_last_value` would take
@@ -345,7 +346,7 @@ pub(super) fn commit(layout: &Layout, versions: &[u8]) -> [Statement; 2] {
         may_keep_rows(&table),
         left.join(" AND ")
     );
-    [change, count].map(|sql| Statement { sql, parameters: parameters.clone() })
+    [change, count].map(|sql| Statement { sql, parameters: parameters.clone(), kind: Kind::Commit })
 }
 
 /// Whether a row can outlast the statement that deletes or marks it. Looking for such rows costs

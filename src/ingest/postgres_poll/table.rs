@@ -131,7 +131,7 @@ impl Table {
             let offset = plan.initial_offset.as_deref().map(|text| sql::resolve(layout, text));
             let page = sql::page(plan, layout, (None, None), (0, now.wall));
             let statements: Vec<_> = offset.into_iter().chain([page]).collect();
-            return Some(Request::Prepare(sql::encode(&statements)));
+            return Some(Request::Prepare(sql::encode(layout, &statements)));
         }
         let floor = self.progress.low();
         let journal_len = self.progress.journal_len() + self.unacked.awaited_bytes();
@@ -144,7 +144,7 @@ impl Table {
                 self.blocked_since = None;
                 let range = (self.scan.cursor.as_ref().or(floor), self.scan.target());
                 let page = sql::page(plan, layout, range, (plan.batch_size, now.wall));
-                return Some(Request::Page(page.into_page(by_index)));
+                return Some(Request::Page(page.into_page(layout, by_index)));
             }
             if !is_destructive {
                 let waited = now.mono.since(*self.blocked_since.get_or_insert(now.mono));
@@ -159,7 +159,10 @@ impl Table {
         self.unacked.begin_pass();
         self.pass_began_at = now.mono;
         self.probed_at = now.mono.0.checked_sub(sql::probe_delay_ms(layout)).map(Millis);
-        Some(Request::Probe(sql::encode(&sql::probe(plan, layout, self.scan.newest().or(floor)))))
+        Some(Request::Probe(sql::encode(
+            layout,
+            &sql::probe(plan, layout, self.scan.newest().or(floor)),
+        )))
     }
 
     /// Moves acked rows to the journal while that has room, and returns whether there were any. A

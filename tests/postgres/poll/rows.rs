@@ -1,7 +1,6 @@
 //! The messages of polled rows: their JSON, their columns over time, and their size.
 
 use super::*;
-use crate::support::Proxy;
 
 #[test]
 fn a_row_has_the_json_of_a_capture_whatever_the_roles_settings() {
@@ -76,20 +75,4 @@ fn rows_larger_than_the_buffers_arrive_whole_within_the_promised_memory() {
     for (got, note) in stage.got("orders").iter().zip(notes) {
         assert!(got.payload["data"]["note"] == note.as_str(), "a note of {} bytes", note.len());
     }
-}
-
-#[test]
-fn a_page_larger_than_the_buffers_waits_in_the_server() {
-    let mut stage = stage(ORDERS, "");
-    stage.daemon = "shards = 1\nmax_buffered_bytes = \"32MiB\"".to_owned();
-    let proxy = Proxy::start(&stage.address);
-    stage.address = proxy.address().to_string();
-    proxy.pause();
-    stage
-        .pg
-        .sql("insert into orders (note) select repeat('x', 1 << 17) from generate_series(1, 1200)");
-    let mut daemon = stage.start();
-    stage.reason(&mut daemon, "destination_unreachable");
-    until(&stage, "select count(*) from pg_stat_activity where wait_event = 'ClientWrite'", "1");
-    assert!(daemon.most_memory() < 96 << 20, "{} bytes", daemon.most_memory());
 }

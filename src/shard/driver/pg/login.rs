@@ -57,8 +57,7 @@ async fn try_host(shared: &Shared, index: usize) -> Result<Established, PgConnEr
     let mut last = None;
     for target in targets(shared, host).await? {
         let attempt = Attempt::new(&shared.task);
-        let startup =
-            Startup::new(settings::startup(&shared.dial.plan, shared.dial.replication, index));
+        let startup = settings::startup(&shared.dial.plan, shared.dial.replication, index);
         let run = log_in(shared, host, &attempt, &target, startup);
         let error = match attempt.within(shared.dial.plan.connect_timeout, run).await {
             Ok(established) => return Ok(established),

@@ -7,7 +7,7 @@ use socket2::TcpKeepalive;
 use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
-use crate::pg_wire::startup::{ChannelBinding, ServerInfo, SslWish, StartupConfig};
+use crate::pg_wire::startup::{ChannelBinding, ServerInfo, SslWish, Startup, StartupConfig};
 use crate::secret::Secret;
 use crate::shard::driver::socket::SocketOptions;
 use crate::shard::driver::tls::{Check, Roots, TlsOptions};
@@ -20,8 +20,8 @@ const KEEPALIVE_COUNT: u32 = 3;
 /// The default of `tcp_user_timeout`.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Login settings for one of the plan's hosts. A unix socket has no TLS and needs none.
-pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupConfig {
+/// The login at one of the plan's hosts. A unix socket has no TLS and needs none.
+pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
         _ if is_local => SslWish::Disable,
@@ -31,12 +31,13 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupCo
         _ if plan.direct_tls => SslWish::Direct,
         SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => SslWish::Require,
     };
-    StartupConfig {
+    let login = plan.login();
+    let config = StartupConfig {
         user: plan.user.clone(),
         database: plan.database.clone(),
         password: plan.password_of(host).map(Secret::from),
         replication,
-        application_name: plan.application_name.clone(),
+        application_name: login.application_name.to_owned(),
         ssl,
         channel_binding: match plan.channel_binding {
             postgres::ChannelBinding::Disable => ChannelBinding::Disable,
@@ -44,7 +45,8 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> StartupCo
             postgres::ChannelBinding::Require => ChannelBinding::Require,
         },
         cleartext_allowed_without_tls: is_local || plan.cleartext_allowed_without_tls,
-    }
+    };
+    Startup::new(config).with_options(login.options, login.may_be_pooled)
 }
 
 /// TLS settings. A root certificate makes every mode check the chain.

@@ -1,0 +1,38 @@
+//! The parts of a login that [`PostgresPlan`] has no field for, because a released struct cannot
+//! grow. They follow the name in `application_name`, each after a NUL, which no parameter contains.
+
+use super::PostgresPlan;
+
+const POOLED: &str = "pooled";
+
+/// What the start-up message says besides the role and the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Login<'p> {
+    pub application_name: &'p str,
+    /// libpq's `options`; empty if there are none.
+    pub options: &'p str,
+    /// Other clients may share the server's session, so the login must not change its settings.
+    pub may_be_pooled: bool,
+}
+
+impl Login<'_> {
+    /// The value of [`PostgresPlan::application_name`].
+    pub(super) fn pack(self) -> String {
+        let pooled = if self.may_be_pooled { POOLED } else { "" };
+        [self.application_name, self.options, pooled].join("\0").trim_end_matches('\0').to_owned()
+    }
+}
+
+impl PostgresPlan {
+    pub(crate) fn login(&self) -> Login<'_> {
+        let mut parts = self.application_name.split('\0');
+        let [application_name, options, pooled] = [(); 3].map(|()| parts.next().unwrap_or(""));
+        Login { application_name, options, may_be_pooled: pooled == POOLED }
+    }
+
+    /// The plan of a client that keeps its settings local to each transaction.
+    pub(crate) fn into_pooled(self) -> PostgresPlan {
+        let application_name = Login { may_be_pooled: true, ..self.login() }.pack();
+        PostgresPlan { application_name, ..self }
+    }
+}

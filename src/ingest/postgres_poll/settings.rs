@@ -1,0 +1,110 @@
+//! The settings of a polling source. Each request is one transaction and sets them for itself, so
+//! none reaches the next user of a pooled session.
+//!
+//! They fix the text of values. The application's own SQL, such as a view, a policy or a trigger,
+//! expects the role's `search_path` and time zone instead. A query that runs such SQL therefore
+//! collects its rows under those, and switches back before the server turns them into text.
+
+use crate::pg_wire::query::{self, Rows, quote_literal};
+use crate::pg_wire::startup::PINNED_SETTINGS;
+use crate::pg_wire::{ServerError, money};
+
+/// Each statement of a probe needs its own snapshot, and a DELETE must skip a row that is updated
+/// meanwhile instead of failing. This form ends with the transaction, and unlike SET TRANSACTION
+/// draws no warning outside a block.
+const ISOLATION: &str = "SET transaction_isolation = 'read committed'";
+/// These replace or extend [`PINNED_SETTINGS`].
+const OWN: &[(&str, &str)] = &[
+    // A locked table must not hold up the others. This is below the server's default
+    // `deadlock_timeout`, so that in a deadlock our statement fails and not the application's.
+    ("lock_timeout", "500ms"),
+    // A daemon that is frozen or cut off in the middle of a page must not keep its lock.
+    ("tcp_user_timeout", "10s"),
+];
+/// The pinned settings that mean nothing for one transaction.
+const OF_A_SESSION: &[&str] = &["client_encoding", "idle_session_timeout"];
+
+/// Restores the role's `search_path`.
+pub(super) const ROLE_PATH: &str =
+    "SELECT WHERE pg_catalog.set_config('search_path', NULL, true) IS NULL";
+/// Restores the role's `search_path` and time zone.
+pub(super) const ROLE_PATH_AND_ZONE: &str = "SELECT WHERE pg_catalog.concat(\
+    pg_catalog.set_config('search_path', NULL, true), \
+    pg_catalog.set_config('TimeZone', NULL, true)) IS NULL";
+
+/// The statement that applies the settings on one server.
+pub(crate) struct Settings {
+    sql: String,
+}
+
+impl Settings {
+    /// The query that follows a login.
+    pub const QUERY: &str = money::HAS_TWO_DECIMALS;
+
+    /// Takes the answer to [`Settings::QUERY`].
+    pub fn new(answer: Result<Vec<Rows>, ServerError>) -> Result<Settings, ServerError> {
+        let keeps_currency = match answer {
+            Ok(rows) => rows.iter().flat_map(|it| &it.rows).flatten().flatten().any(|it| it == "f"),
+            Err(error) if money::is_unusable_locale(&error) => false,
+            Err(error) => return Err(error),
+        };
+        Ok(Settings::with_currency(keeps_currency))
+    }
+
+    fn with_currency(keeps_currency: bool) -> Settings {
+        let is_own = |name: &str| OWN.iter().any(|(own, _)| *own == name);
+        let pinned =
+            PINNED_SETTINGS.iter().filter(|it| !OF_A_SESSION.contains(&it.0) && !is_own(it.0));
+        let currency = (!keeps_currency).then_some(&("lc_monetary", "C"));
+        let set = |(name, value): &(&str, &str)| {
+            format!("pg_catalog.set_config('{name}', {}, true)", quote_literal(value))
+        };
+        let calls: Vec<String> = pinned.chain(OWN).chain(currency).map(set).collect();
+        Settings { sql: format!("SELECT WHERE pg_catalog.concat({}) IS NULL", calls.join(", ")) }
+    }
+
+    /// A simple query under the settings.
+    pub fn simple(&self, sql: &str) -> String {
+        format!("{ISOLATION}; {}; {sql}", self.sql)
+    }
+
+    /// The `messages` of an extended query under the settings.
+    pub fn extended(&self, messages: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        encode_silent(ISOLATION, &mut out);
+        encode_silent(&self.sql, &mut out);
+        out.extend_from_slice(messages);
+        out
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings::with_currency(false)
+    }
+}
+
+/// Encodes a statement that returns no row. It has no Describe, because a RowDescription would be
+/// taken for that of a page.
+pub(super) fn encode_silent(sql: &str, out: &mut Vec<u8>) {
+    out.extend(query::parse("", sql));
+    out.extend(query::bind("", "", &[]).expect("there are no parameters"));
+    out.extend(query::execute("", 0));
+}
+
+/// An answer without the entries of the statements that only change settings.
+pub(crate) fn results(mut answer: Vec<Rows>) -> Vec<Rows> {
+    answer.retain(|rows| !rows.columns.is_empty());
+    answer
+}
+
+/// A query that returns the rows of `sql`, in their order, with times in UTC. Unless it
+/// `keeps_path`, names in values are qualified.
+pub(super) fn with_fixed_text(sql: &str, keeps_path: bool) -> String {
+    let path = if keeps_path { "" } else { ", pg_catalog.set_config('search_path', '', true)" };
+    format!(
+        "WITH result AS MATERIALIZED ({sql}) SELECT * FROM result WHERE (SELECT pg_catalog.concat(\
+         pg_catalog.count(*), pg_catalog.set_config('TimeZone', 'UTC', true){path}) FROM result) \
+         IS NOT NULL"
+    )
+}
