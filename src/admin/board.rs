@@ -28,6 +28,7 @@ use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::member_report::MemberReport;
 use crate::status::offsets::OffsetFigures;
+use crate::status::readiness::ReadinessStatus;
 use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -194,6 +195,8 @@ pub(crate) struct SourceOverview {
     pub findings: Vec<SourceFinding>,
     /// Set if the mirror syncs consumer offsets.
     pub offsets: Option<OffsetFigures>,
+    /// Set if it syncs offsets or permissions.
+    pub readiness: Option<ReadinessStatus>,
     /// The feeds of a mirror, by topic and partition.
     pub feeds: Vec<FeedView>,
     /// The feed of a routed source, once it has reported.

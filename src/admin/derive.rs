@@ -96,7 +96,7 @@ impl Deriver {
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
-        let mut all_offsets = Vec::new();
+        let (mut all_offsets, mut all_readiness) = (Vec::new(), Vec::new());
         let mut all_lag_times = LagTimes::default();
         let mut all_lags = HashMap::new();
         let mut all_unstarted = Vec::new();
@@ -110,6 +110,7 @@ impl Deriver {
             all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             all_offsets.extend(offsets.figures);
+            all_readiness.extend(offsets.readiness);
             let number = snapshot.shard;
             let feeds = std::mem::take(&mut snapshot.feeds);
             shards.insert(number, self.derive_shard(now, snapshot, feeds.len(), routed.len()));
@@ -131,6 +132,8 @@ impl Deriver {
         for source in &mut sources {
             let offsets = all_offsets.iter().filter(|(key, _)| *key == source.info.key);
             source.offsets = offsets.map(|(_, it)| *it).max_by_key(|it| it.rounds);
+            let readiness = all_readiness.iter().filter(|it| it.0 == source.info.key);
+            source.readiness = readiness.max_by_key(|it| it.1).map(|it| it.2.clone());
             self.derive_source(now, source);
             let is_complete = has_all_topics(source);
             source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
@@ -311,6 +314,7 @@ impl SourceList {
             subject: String::new(),
             findings: Vec::new(),
             offsets: None,
+            readiness: None,
             feeds: Vec::new(),
             routed: None,
             lag_as_of: None,

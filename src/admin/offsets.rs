@@ -1,4 +1,4 @@
-//! The sync of consumer offsets, in `/status` and `/metrics`.
+//! The sync of consumer offsets and the readiness report, in `/status` and `/metrics`.
 
 use std::fmt;
 
@@ -8,12 +8,14 @@ use super::board::Overview;
 use super::metrics::Out;
 use super::report::rfc3339;
 use crate::status::offsets::{OffsetCounts, OffsetFigures};
+use crate::status::readiness::{Readiness, ReadinessStatus};
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct OffsetsReport {
     groups_synced: u64,
     groups_behind: u64,
     groups_active: u64,
+    groups_ahead: u64,
     groups_failed: u64,
     offsets_stored: u64,
     last_round: Option<String>,
@@ -25,9 +27,26 @@ impl From<OffsetFigures> for OffsetsReport {
             groups_synced: figures.groups.synced,
             groups_behind: figures.groups.behind,
             groups_active: figures.groups.active,
+            groups_ahead: figures.groups.ahead,
             groups_failed: figures.groups.failed,
             offsets_stored: figures.stored,
             last_round: figures.completed_at.map(rfc3339),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct ReadinessReport {
+    checked_at: Option<String>,
+    #[serde(flatten)]
+    report: Readiness,
+}
+
+impl From<&ReadinessStatus> for ReadinessReport {
+    fn from(status: &ReadinessStatus) -> ReadinessReport {
+        ReadinessReport {
+            checked_at: status.checked_at.map(rfc3339),
+            report: status.report.clone(),
         }
     }
 }
@@ -36,9 +55,15 @@ impl From<OffsetFigures> for OffsetsReport {
 pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
     let sources = || view.sources.iter().filter_map(|it| Some((&*it.info.key, it.offsets?)));
     let groups = sources().flat_map(|(source, figures)| {
-        let OffsetCounts { synced, behind, active, failed } = figures.groups;
-        [("synced", synced), ("behind", behind), ("active", active), ("failed", failed)]
-            .map(|(state, count)| ([("source", source), ("state", state)], count as f64))
+        let OffsetCounts { synced, behind, active, ahead, failed } = figures.groups;
+        [
+            ("synced", synced),
+            ("behind", behind),
+            ("active", active),
+            ("ahead", ahead),
+            ("failed", failed),
+        ]
+        .map(|(state, count)| ([("source", source), ("state", state)], count as f64))
     });
     out.gauge("tidegate_mirror_consumer_groups", "Consumer groups of the last round", groups)?;
     out.counter(
@@ -46,6 +71,10 @@ pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
         "Consumer offsets stored at the destination",
         sources().map(|(source, it)| ([("source", source)], it.stored)),
     )?;
+    let obstacles = view.sources.iter().filter_map(|it| {
+        Some(([("source", &*it.info.key)], it.readiness.as_ref()?.report.obstacles.len() as f64))
+    });
+    out.gauge("tidegate_mirror_cutover_obstacles", "Obstacles in the readiness report", obstacles)?;
     let seconds = |(source, it): (_, OffsetFigures)| {
         Some(([("source", source)], it.completed_at? as f64 / 1e6))
     };

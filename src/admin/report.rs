@@ -16,7 +16,7 @@ use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
 use super::member_report::group_view;
-use super::offsets::OffsetsReport;
+use super::offsets::{OffsetsReport, ReadinessReport};
 use super::routed_report::{CaptureReport, RoutedReport};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
@@ -133,6 +133,8 @@ pub(super) struct SourceReport {
     routed: Option<RoutedReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumer_offsets: Option<OffsetsReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    readiness: Option<ReadinessReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bottleneck: Option<BottleneckReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -322,6 +324,7 @@ pub(super) fn source_report_with(
         units: source.share.clone(),
         totals: totals_report(source),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
+        readiness: source.readiness.as_ref().map(ReadinessReport::from),
         bottleneck: source.bottleneck.map(BottleneckReport::from),
         group: None,
         feeds_by_status,

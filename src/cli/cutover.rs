@@ -33,8 +33,9 @@ use super::clusters::ReadError;
 use super::last_seen::LastSeen;
 use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
-use super::{Exit, report};
+use super::{Exit, readiness, report};
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
+use crate::control::offsets::Rules;
 use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
 
@@ -66,6 +67,12 @@ pub(super) struct CutoverArgs {
     /// Go on although upstream grows or is gone, or the copy is behind or differs
     #[arg(long)]
     force: bool,
+    /// Set the groups that are ahead at the destination back to upstream's position
+    #[arg(long)]
+    rewind_groups: bool,
+    /// Accept that this group is ahead at the destination, and leave it there; repeatable
+    #[arg(long, value_name = "NAME")]
+    keep_group: Vec<String>,
     /// How long to wait for the mirror to catch up; default: 5m, and 0 with --dry-run
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     timeout: Option<Duration>,
@@ -324,11 +331,12 @@ impl Cutover<'_> {
                 let found = first.partitions.get(&(entry.upstream.clone(), entry.partition));
                 found.is_some_and(|it| it.created_at == entry.upstream_created_at)
             });
-            let offsets = Offsets::sync(self.config, &plan, entries, self.args.dry_run);
-            self.summary.warnings.extend(offsets.warnings());
-            let failure = offsets.failure().map(|why| (Obstacle::Offsets, (Exit::Peer, why)));
-            self.summary.obstacles.extend(failure);
-            self.summary.offsets = Some(offsets);
+            let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
+            let rules =
+                Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
+            let (readiness, offsets) =
+                readiness::examine(self.config, self.source, (&plan.topics, entries), rules);
+            (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
         }
         match self.survey()? {
             Some(last) => self.assess(first, &last),
@@ -362,6 +370,11 @@ impl Cutover<'_> {
             ),
         });
         self.summary.warnings.push(offsets::last_sync(&status));
+        self.summary.warnings.extend(offsets::last_readiness(&status));
+        if self.args.rewind_groups {
+            let why = "no group is rewound without upstream; set their offsets at the destination";
+            self.summary.warnings.push(why.to_owned());
+        }
         Ok(())
     }
 }

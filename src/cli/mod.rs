@@ -31,6 +31,7 @@ mod panics;
 mod plan;
 mod plugin;
 mod read_ahead;
+mod readiness;
 mod remote;
 pub mod report;
 pub mod route;

@@ -10,14 +10,17 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::check_online::outlook::{self, Action, Outlook, TopicOutlook};
-use super::saved_state::SavedState;
+use super::saved_state::{Failure, SavedState};
 use super::statedir::{self, StateDirError};
-use super::{Exit, report};
+use super::{Exit, readiness, report};
 use crate::batch::TopicName;
-use crate::config::Config;
+use crate::config::{Config, Partitions};
+use crate::control::offsets::Rules;
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::StateFiles;
+use crate::statefile::inspect::newest_feeds;
 use crate::status::advice::is_unprintable;
+use crate::status::readiness::Readiness;
 
 /// The rows of each list that are printed without `--all`.
 const MAX_ROWS: usize = 50;
@@ -57,17 +60,18 @@ pub(super) fn run(args: &PlanArgs) -> Exit {
         Ok(config) => super::saved_state::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    let mirrors = match ask(&config, args.source.as_deref()) {
-        Ok(mirrors) => mirrors,
+    let (mirrors, reports): (Vec<_>, Vec<_>) = match ask(&config, args.source.as_deref()) {
+        Ok(both) => both.into_iter().unzip(),
         Err((exit, why)) => return report::fail(args.json, exit, &why),
     };
     let totals = Totals::of(&mirrors);
+    let each = mirrors.iter().zip(reports.iter().map(Option::as_ref));
     if args.json {
-        let sources: Vec<Value> = mirrors.iter().map(source_json).collect();
+        let sources: Vec<Value> = each.map(|(it, ready)| source_json(it, ready)).collect();
         report::out(&json!({"sources": sources, "totals": totals}).to_string());
     } else {
         let most = if args.all { usize::MAX } else { MAX_ROWS };
-        mirrors.iter().for_each(|mirror| report::out(&source_text(mirror, most)));
+        each.for_each(|(mirror, readiness)| report::out(&source_text(mirror, readiness, most)));
         if mirrors.len() > 1 {
             report::out(&format!("total: {}", totals.text()));
         }
@@ -75,7 +79,11 @@ pub(super) fn run(args: &PlanArgs) -> Exit {
     if totals.blocked + totals.refused == 0 { Exit::Ok } else { Exit::Findings }
 }
 
-fn ask(config: &Config, source: Option<&str>) -> Result<Vec<Outlook>, (Exit, String)> {
+/// A balanced mirror cannot be cut over, so it has no readiness report.
+fn ask(
+    config: &Config,
+    source: Option<&str>,
+) -> Result<Vec<(Outlook, Option<Readiness>)>, Failure> {
     let all = config.mirrors.iter();
     let chosen: Vec<_> =
         all.clone().filter(|it| source.is_none_or(|key| *it.key == *key)).collect();
@@ -97,10 +105,16 @@ fn ask(config: &Config, source: Option<&str>) -> Result<Vec<Outlook>, (Exit, Str
     let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
     let built = Runtimes::new(IoDriver::Epoll).build();
     let (mut runtime, _) = built.map_err(|it| (Exit::Findings, format!("cannot start: {it}")))?;
-    chosen
-        .into_iter()
-        .map(|it| runtime.block_on(outlook::ask(config, it, &files, running)))
-        .collect()
+    let each = chosen.into_iter().map(|source| {
+        let outlook = runtime.block_on(outlook::ask(config, source, &files, running))?;
+        let readiness = (source.partitions == Partitions::Preserve).then(|| {
+            let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
+            let topics = (&outlook.selected.plan.topics[..], entries.iter());
+            readiness::examine(config, source, topics, Rules { is_dry: true, ..Rules::default() }).0
+        });
+        Ok((outlook, readiness))
+    });
+    each.collect()
 }
 
 impl Totals {
@@ -161,7 +175,7 @@ fn left_out(mirror: &Outlook) -> [(&'static str, Vec<(&TopicName, &str)>); 4] {
     ]
 }
 
-fn source_json(mirror: &Outlook) -> Value {
+fn source_json(mirror: &Outlook, readiness: Option<&Readiness>) -> Value {
     let name = |it: &TopicName| json!({"stream": &*it.stream, "topic": &*it.topic});
     let topic = |it: &TopicOutlook| {
         json!({
@@ -181,11 +195,12 @@ fn source_json(mirror: &Outlook) -> Value {
     for (kind, list) in left_out(mirror) {
         object[kind] = list.iter().map(|it| json!({"upstream": name(it.0), "why": it.1})).collect();
     }
+    object["readiness"] = json!(readiness);
     object["totals"] = json!(totals);
     object
 }
 
-fn source_text(mirror: &Outlook, most: usize) -> String {
+fn source_text(mirror: &Outlook, readiness: Option<&Readiness>, most: usize) -> String {
     let plan = &mirror.selected.plan;
     let mut text = format!("{}: {} -> {}\n", plan.key, plan.from.key, plan.to.key);
     let more = |count: usize, what: &str| match count.saturating_sub(most) {
@@ -204,6 +219,13 @@ fn source_text(mirror: &Outlook, most: usize) -> String {
             text += &(one_line(&format!("{kind}: {name}: {why}")) + "\n");
         }
         text += &more(list.len(), kind);
+    }
+    let lists = readiness.map(|it| [("obstacle", &it.obstacles), ("warning", &it.warnings)]);
+    for (label, list) in lists.into_iter().flatten() {
+        for it in list.iter().take(most) {
+            text += &(one_line(&format!("cutover {label} ({}): {}", it.kind, it.detail)) + "\n");
+        }
+        text += &more(list.len(), &format!("{label}s"));
     }
     text + &format!("{}: {}", plan.key, Totals::of(std::slice::from_ref(mirror)).text())
 }

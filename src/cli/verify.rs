@@ -21,7 +21,7 @@ use self::compare::Tally;
 use self::outcome::{Outcome, Verified};
 use self::read::{Job, Reader};
 pub(super) use self::read::{Saved, Scope, Start};
-use super::clusters::{ReadError, with_clusters};
+use super::clusters::{ReadError, in_parallel, with_clusters};
 use super::saved_state::{Failure, SavedState};
 use super::{Exit, report, topics};
 use crate::batch::TopicName;
@@ -95,7 +95,10 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
         sources.iter().for_each(|source| tally += source.tally());
         let sources: Vec<_> = sources.iter().map(Verified::json).collect();
         let result = outcome::result(exit, tally);
-        report::out(&json!({"result": result, "messages": tally, "sources": sources}).to_string());
+        let complete = sources.iter().all(|it| it["complete"] == true);
+        let all =
+            json!({"result": result, "complete": complete, "messages": tally, "sources": sources});
+        report::out(&all.to_string());
     } else {
         sources.iter().for_each(|source| report::out(&source.text()));
     }
@@ -182,7 +185,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let (mut problems, mut copies) = (Vec::new(), 0);
+    let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
     match discover(config, source) {
         Ok(found) => {
             all.extend(found.plan.topics);
@@ -194,8 +197,16 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
             let skipped =
                 format!("{copies} matching topics are skipped as copies from cluster {to}");
             problems.extend((copies > 0).then_some((Exit::Ok, skipped)));
-            let refused = found.refused.iter().filter(|it| is_wanted(&it.upstream));
-            problems.extend(refused.map(|it| (Exit::Ok, refusal_text(it))));
+            let refused: Vec<_> =
+                found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
+            problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
+            let counts = in_parallel(config, source, &refused, async |clusters, it| {
+                Ok(clusters.up.describe(&it.upstream).await?.map_or(0, |it| it.messages_count))
+            });
+            match counts.into_iter().sum::<Result<u64, ReadError>>() {
+                Ok(sum) => refused_messages = sum,
+                Err(why) => problems.push((Exit::Peer, why.to_string())),
+            }
         }
         Err(why) => problems.push((Exit::Peer, format!("the topics cannot be listed: {why}"))),
     }
@@ -211,7 +222,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
         ));
     }
     let outcomes = compare_topics(reader, &topics, saved);
-    Some(Verified { source: source.key.clone(), outcomes, problems })
+    Some(Verified { source: source.key.clone(), outcomes, problems, refused_messages })
 }
 
 /// The topics that the source selects upstream now.
@@ -236,7 +247,7 @@ pub(super) fn compare(
 ) -> Verified {
     let reader = Reader { config, source, scope, bar: &ProgressBar::hidden() };
     let outcomes = compare_topics(&reader, &source.topics, saved);
-    Verified { source: source.key.clone(), outcomes, problems: Vec::new() }
+    Verified { source: source.key.clone(), outcomes, problems: Vec::new(), refused_messages: 0 }
 }
 
 fn compare_topics(reader: &Reader<'_>, topics: &[TopicPlan], mut saved: Saved) -> Vec<Outcome> {

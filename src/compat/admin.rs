@@ -249,6 +249,7 @@ impl From<&View> for Overview {
                 subject,
                 findings,
                 offsets: None,
+                readiness: None,
                 feeds,
                 routed,
                 lag_as_of: None,

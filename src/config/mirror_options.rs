@@ -1,5 +1,6 @@
 //! The settings of a mirror that the released `MirrorPlan` has no place for.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::selection::Selection;
@@ -14,12 +15,22 @@ pub(crate) struct MirrorOptions {
     pub sync_topic_options: Option<bool>,
     /// How often the offsets of consumer groups are copied, if they are.
     pub sync_consumer_offsets: Option<Duration>,
+    /// The consumers outside groups whose offsets are copied too.
+    pub standalone_consumers: Vec<ConsumerId>,
+    pub sync_permissions: bool,
     pub on_bad_record: BadRecordPolicy,
     /// The limit on the whole source's reads from upstream.
     pub max_bytes_per_second: Option<u64>,
     pub max_upstream_connections: MaxConnections,
     /// `initial_offset` as a time. The plan then says `InitialOffset::Earliest`.
     pub start_time: Option<Timestamp>,
+}
+
+/// An entry of `standalone_consumers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ConsumerId {
+    Name(Arc<str>),
+    Number(u32),
 }
 
 /// `max_upstream_connections`.

@@ -61,7 +61,7 @@ pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
 pub(crate) use load::{read_admin_access, read_config, read_effective};
-pub(crate) use mirror_options::{BadRecordPolicy, MaxConnections, MirrorOptions};
+pub(crate) use mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
 pub(crate) use routed::{DeliveryPlan, Dialect, RoutedPlan, RowFormat};

@@ -33,6 +33,7 @@ mod policies;
 pub(crate) mod provision;
 mod provisioning;
 mod publisher;
+pub(crate) mod readiness;
 pub(crate) mod reload;
 mod requests;
 pub(crate) mod saved;

@@ -13,6 +13,7 @@ use super::group::partitions::{Change, Partition, Partitions};
 use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
+use super::readiness::{self, task::ReadinessWatch};
 use super::{Control, FeedHome, control_file, held_topics};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
@@ -59,6 +60,7 @@ pub(crate) struct Source {
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
     pub(super) offsets: Option<OffsetSync>,
+    pub(super) readiness: ReadinessWatch,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
     /// The topics that a cutover has taken out, and the findings about them.
@@ -79,7 +81,8 @@ impl Source {
         (placement, first_topic): (super::placement::Placement, usize),
     ) -> Source {
         Source {
-            offsets: options.sync_consumer_offsets.map(OffsetSync::new),
+            offsets: OffsetSync::new(&options),
+            readiness: ReadinessWatch::default(),
             plan,
             policies: Policies::new(&options),
             options,
@@ -169,7 +172,14 @@ impl Source {
 
     /// Whether any task of the source has a session to end.
     pub(super) fn has_sessions(&self) -> bool {
-        self.needs_logout.get() || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
+        self.needs_logout.get()
+            || self.readiness.needs_logout.get()
+            || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
+    }
+
+    /// Whether a pattern matches an upstream stream without topics.
+    pub(super) fn has_empty_streams(&self) -> bool {
+        self.machine.borrow().as_ref().is_some_and(Provisioner::has_empty_streams)
     }
 
     pub(crate) fn findings(&self) -> Vec<SourceFinding> {
@@ -336,6 +346,9 @@ impl Source {
             offsets.handle_status(&self.plan.key, status);
             held.iter().for_each(|(topic, partition)| offsets.handle_released(topic, *partition));
         }
+        let offsets = self.offsets.as_ref().map(OffsetSync::checked);
+        let readiness = self.readiness.status(&self.options, offsets);
+        status.offsets.readiness.extend(readiness.map(|it| (self.plan.key.clone(), now.mono, it)));
         if !self.ending.is_set() {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
         }
@@ -403,6 +416,7 @@ pub(crate) async fn run(
     *machine.sharing() = source.shared.is_some().then(Sharing::default);
     source.machine.replace(Some(machine));
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
+    monoio::spawn(readiness::task::run(control.clone(), source.clone()));
     let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
     let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
     while !source.ending.is_set() {

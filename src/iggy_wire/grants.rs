@@ -1,7 +1,10 @@
 //! Iggy's permission model, and the reads by which a user learns its own grants.
 
-use bytes::{Bytes, BytesMut};
-use iggy_binary_protocol::{WireDecode, WireEncode, WireIdentifier, WirePermissions, codes};
+use bytes::{BufMut, Bytes, BytesMut};
+use iggy_binary_protocol::{
+    WireDecode, WireEncode, WireGlobalPermissions, WireIdentifier, WirePermissions,
+    WireStreamPermissions, WireTopicPermissions, codes,
+};
 
 use super::encode::{Envelope, Outgoing};
 use super::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader};
@@ -46,8 +49,22 @@ impl Right {
     }
 }
 
+/// The names of the global permissions, in the order of [`Grants::global_flags`].
+pub(crate) const GLOBAL_FLAGS: [&str; 10] = [
+    "manage_servers",
+    "read_servers",
+    "manage_users",
+    "read_users",
+    "manage_streams",
+    "read_streams",
+    "manage_topics",
+    "read_topics",
+    "poll_messages",
+    "send_messages",
+];
+
 /// The grants of one user. They name streams and topics by numeric id.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Grants(pub Option<WirePermissions>);
 
 impl Grants {
@@ -68,6 +85,90 @@ impl Grants {
             }
         }
         None
+    }
+
+    /// The permissions as a request to change them carries them.
+    pub(super) fn encode(&self, body: &mut BytesMut) {
+        body.put_u8(self.0.is_some().into());
+        if let Some(permissions) = &self.0 {
+            body.put_u32_le(u32::try_from(permissions.encoded_size()).unwrap_or(u32::MAX));
+            permissions.encode(body);
+        }
+    }
+
+    /// Only these of [`GLOBAL_FLAGS`].
+    pub fn global(flags: [bool; 10]) -> Grants {
+        Grants(Some(only_global(flags)))
+    }
+
+    pub fn global_flags(&self) -> [bool; 10] {
+        let Some(WirePermissions { global: it, .. }) = &self.0 else { return [false; 10] };
+        [
+            it.manage_servers,
+            it.read_servers,
+            it.manage_users,
+            it.read_users,
+            it.manage_streams,
+            it.read_streams,
+            it.manage_topics,
+            it.read_topics,
+            it.poll_messages,
+            it.send_messages,
+        ]
+    }
+
+    pub fn may_manage_users(&self) -> bool {
+        self.0.as_ref().is_some_and(|it| it.global.manage_users)
+    }
+
+    /// What is granted on single streams.
+    pub fn entries(&self) -> &[WireStreamPermissions] {
+        self.0.as_ref().map_or(&[], |all| &all.streams)
+    }
+
+    pub fn push(&mut self, entry: WireStreamPermissions) {
+        self.permissions().streams.push(entry);
+    }
+
+    fn permissions(&mut self) -> &mut WirePermissions {
+        self.0.get_or_insert_with(|| only_global([false; 10]))
+    }
+
+    /// Sets the flag of `right` on a stream or on one of its topics, if that level has one.
+    pub fn grant(&mut self, right: Right, stream_id: u32, topic_id: Option<u32>) {
+        let streams = &mut self.permissions().streams;
+        let stream = entry(streams, |it| it.stream_id == stream_id, no_stream(stream_id));
+        let flag = match topic_id {
+            Some(id) => {
+                topic_flag(entry(&mut stream.topics, |it| it.topic_id == id, no_topic(id)), right)
+            }
+            None => stream_flag(stream, right),
+        };
+        flag.into_iter().for_each(|flag| *flag = true);
+    }
+
+    /// Whether the flag that [`Grants::grant`] would set is set.
+    pub fn names(&self, right: Right, (stream_id, topic_id): (Option<u32>, Option<u32>)) -> bool {
+        let stream = self.entries().iter().find(|it| Some(it.stream_id) == stream_id);
+        stream.is_some_and(|stream| match topic_id {
+            Some(id) => {
+                let mut topic = stream.topics.iter().find(|it| it.topic_id == id).cloned();
+                topic.as_mut().and_then(|it| topic_flag(it, right)).is_some_and(|flag| *flag)
+            }
+            None => stream_flag(&mut stream.clone(), right).is_some_and(|flag| *flag),
+        })
+    }
+
+    /// The same grants, sorted and without the entries that grant nothing.
+    pub fn normalized(mut self) -> Grants {
+        let streams = &mut self.permissions().streams;
+        for stream in &mut *streams {
+            stream.topics.retain(|it| *it != no_topic(it.topic_id));
+            stream.topics.sort_by_key(|it| it.topic_id);
+        }
+        streams.retain(|it| *it != no_stream(it.stream_id));
+        streams.sort_by_key(|it| it.stream_id);
+        self
     }
 
     /// The streams on which something is granted.
@@ -125,6 +226,69 @@ impl Grants {
             }
         }
     }
+}
+
+fn only_global(flags: [bool; 10]) -> WirePermissions {
+    let global = WireGlobalPermissions {
+        manage_servers: flags[0],
+        read_servers: flags[1],
+        manage_users: flags[2],
+        read_users: flags[3],
+        manage_streams: flags[4],
+        read_streams: flags[5],
+        manage_topics: flags[6],
+        read_topics: flags[7],
+        poll_messages: flags[8],
+        send_messages: flags[9],
+    };
+    WirePermissions { global, streams: Vec::new() }
+}
+
+fn stream_flag(stream: &mut WireStreamPermissions, right: Right) -> Option<&mut bool> {
+    match right {
+        Right::ManageStream => Some(&mut stream.manage_stream),
+        Right::ReadStream => Some(&mut stream.read_stream),
+        Right::CreateTopic => Some(&mut stream.manage_topics),
+        Right::ListTopics => Some(&mut stream.read_topics),
+        Right::Poll => Some(&mut stream.poll_messages),
+        Right::Send => Some(&mut stream.send_messages),
+        _ => None,
+    }
+}
+
+fn topic_flag(topic: &mut WireTopicPermissions, right: Right) -> Option<&mut bool> {
+    match right {
+        Right::ManageTopic => Some(&mut topic.manage_topic),
+        Right::ReadTopic => Some(&mut topic.read_topic),
+        Right::Poll => Some(&mut topic.poll_messages),
+        Right::Send => Some(&mut topic.send_messages),
+        _ => None,
+    }
+}
+
+/// The element that `is_it` selects, or `new` after it was appended.
+fn entry<T>(list: &mut Vec<T>, is_it: impl Fn(&T) -> bool, new: T) -> &mut T {
+    let at = list.iter().position(is_it).unwrap_or(list.len());
+    list.extend((at == list.len()).then_some(new));
+    &mut list[at]
+}
+
+fn no_stream(stream_id: u32) -> WireStreamPermissions {
+    WireStreamPermissions {
+        stream_id,
+        manage_stream: false,
+        read_stream: false,
+        manage_topics: false,
+        read_topics: false,
+        poll_messages: false,
+        send_messages: false,
+        topics: Vec::new(),
+    }
+}
+
+fn no_topic(topic_id: u32) -> WireTopicPermissions {
+    let (manage_topic, read_topic, poll_messages, send_messages) = Default::default();
+    WireTopicPermissions { topic_id, manage_topic, read_topic, poll_messages, send_messages }
 }
 
 /// Splits off a block that has its length in front.
@@ -185,8 +349,6 @@ impl Query {
 
 #[cfg(test)]
 mod tests {
-    use iggy_binary_protocol::WireGlobalPermissions;
-
     use super::*;
 
     /// A user who may send everywhere, or has no permissions, with this many empty option blocks.

@@ -1,20 +1,23 @@
-//! Requests about consumer groups, their offsets and topic options, in both dialects.
+//! Requests about consumer groups, offsets, topic options and users, in both dialects.
 //!
 //! [`Request`] and [`Reply`] are released and cannot grow, so [`Call`] and [`Answer`] extend them.
 //!
 //! ```text
 //! groups        stream | topic            → { id:4 partitions:4 members:4 name:1+n } to the end
-//! get offset    02 group | stream | topic | 01 partition:4  → partition:4 current:8 stored:8
+//! get offset    kind:1 name | stream | topic | 01 partition:4  → partition:4 current:8 stored:8
 //! store offset  the same | offset:8 | ack 01
+//! delete offset the same | ack 01
+//! set grants    user | 01 | permissions:4+n
 //! update, 0.9   stream | topic | name:1+n | options
 //! update, 0.10  scope 01 | stream | topic | resets 00 | options
 //! ```
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use iggy_binary_protocol::requests::system::OPTIONS_SCOPE_TOPIC;
-use iggy_binary_protocol::{KIND_CONSUMER_GROUP, WirePollingStrategy, codes};
+use iggy_binary_protocol::{KIND_CONSUMER, KIND_CONSUMER_GROUP, WirePollingStrategy, codes};
 
 use super::blob::BATCH_HEADER_LEN;
 use super::command::{Node, Polled, Reply, Request, TopicOption};
@@ -23,23 +26,67 @@ use super::dialect::Dialect;
 use super::encode::{self, Draft, Envelope, Outgoing, command_code, head, topic_options};
 use super::error::{ServerError, WireError};
 use super::frame::{OP_NON_REPLICATED, ReplyHeader};
-use super::grants::Query;
-use super::layout::{Reader, put_name, put_short};
+use super::grants::{Grants, Query};
+use super::layout::{Reader, put_consumer, put_name, put_short};
+use super::users::{self, Ids, UserInfo};
 use super::v010::{self, Context, PollLimits, Stamps};
 use crate::time::UnixMicros;
 
 const OP_UPDATE_TOPIC: u8 = 133;
 const OP_CREATE_GROUP: u8 = 139;
 const OP_DELETE_GROUP: u8 = 140;
+const OP_SET_GRANTS: u8 = 145;
 const OP_JOIN_GROUP: u8 = 148;
 const OP_LEAVE_GROUP: u8 = 149;
 const OP_STORE_OFFSET: u8 = 161;
+const OP_DELETE_OFFSET: u8 = 162;
 /// The operation byte that changes options on 0.10.
 pub(crate) const OP_UPDATE_RESOURCE: u8 = 150;
 /// The operation byte in replies to [`OP_UPDATE_RESOURCE`] for a topic.
 pub(crate) const OP_TOPIC_UPDATED: u8 = 73;
 /// A stored offset is confirmed when a quorum has it.
 const ACK_QUORUM: u8 = 1;
+
+/// The consumer kind of a group that is managed outside Iggy.
+pub(crate) const KIND_EXTERNAL_GROUP: u8 = 3;
+
+/// The owner of a stored offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Consumer {
+    Group(Arc<str>),
+    /// Only on 0.10: a group's second set of offsets, which the Kafka gateway uses. Such an offset
+    /// names the next message, and is stored without a membership or a check.
+    External(Arc<str>),
+    /// A consumer outside any group.
+    Named(Arc<str>),
+    Numbered(u32),
+}
+
+impl Consumer {
+    pub fn name(&self) -> Arc<str> {
+        match self {
+            Consumer::Group(name) | Consumer::External(name) | Consumer::Named(name) => {
+                name.clone()
+            }
+            Consumer::Numbered(id) => id.to_string().into(),
+        }
+    }
+
+    /// The consumer, or the external side of its group.
+    pub fn of_kind(&self, is_external: bool) -> Consumer {
+        if is_external { Consumer::External(self.name()) } else { self.clone() }
+    }
+}
+
+impl fmt::Display for Consumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Consumer::Group(name) | Consumer::External(name) => write!(f, "group {name:?}"),
+            Consumer::Named(name) => write!(f, "consumer {name:?}"),
+            Consumer::Numbered(id) => write!(f, "consumer {id}"),
+        }
+    }
+}
 
 /// One request. A variant that names no answer gets [`Answer::Done`].
 #[derive(Clone, Debug)]
@@ -56,21 +103,33 @@ pub(crate) enum Call {
     JoinGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
     /// "Not a member" is 5006.
     LeaveGroup { stream: Arc<str>, topic: Arc<str>, group: Arc<str> },
-    /// → [`Answer::Offset`]: the last message that the group has processed. Needs no membership.
-    GroupOffset { stream: Arc<str>, topic: Arc<str>, group: Arc<str>, partition: u32 },
-    /// Only the member that owns the partition may store, and only the offset of a message that
-    /// has been appended (4100).
-    StoreGroupOffset {
+    /// → [`Answer::Offset`]: the last message that the consumer has processed. Needs no membership.
+    Offset { stream: Arc<str>, topic: Arc<str>, consumer: Consumer, partition: u32 },
+    /// In a group, only the member that owns the partition may store, and only the offset of a
+    /// message that has been appended (4100). `None` deletes the offset.
+    StoreOffset {
         stream: Arc<str>,
         topic: Arc<str>,
-        group: Arc<str>,
+        consumer: Consumer,
         partition: u32,
-        offset: u64,
+        offset: Option<u64>,
     },
     /// Changes these options and no others.
     UpdateTopic { stream: Arc<str>, topic: Arc<str>, options: Vec<TopicOption> },
     /// → [`Answer::Offset`]: the first message that was appended at or after `time`.
     FirstSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros },
+    /// → [`Answer::Ids`].
+    StreamIds,
+    /// → [`Answer::Ids`].
+    TopicIds { stream: Arc<str> },
+    /// → [`Answer::Users`].
+    Users,
+    /// → [`Answer::UserId`]: the user of this session.
+    OwnUser,
+    /// → [`Answer::Grants`]. A missing user has none.
+    Grants { user: Arc<str> },
+    /// Replaces all permissions of the user.
+    SetGrants { user: Arc<str>, grants: Grants },
 }
 
 /// The answer to a [`Call`] that the server accepted.
@@ -80,6 +139,10 @@ pub(crate) enum Answer {
     Done,
     Groups(Vec<GroupInfo>),
     Offset(Option<u64>),
+    Ids(Ids),
+    Users(Vec<UserInfo>),
+    UserId(u32),
+    Grants(Grants),
 }
 
 /// A consumer group of one topic.
@@ -87,6 +150,8 @@ pub(crate) enum Answer {
 pub(crate) struct GroupInfo {
     pub name: String,
     pub members: u32,
+    /// The server keeps [`Consumer::External`] offsets too.
+    pub may_be_external: bool,
 }
 
 /// What the reply to a [`Call`] must look like.
@@ -98,6 +163,11 @@ pub(crate) enum Expected {
     Groups,
     StoredOffset,
     FirstOffset,
+    StreamIds,
+    TopicIds,
+    Users,
+    OwnUser,
+    Grants,
 }
 
 impl Call {
@@ -117,20 +187,27 @@ impl Call {
             Call::DeleteGroup { .. } => Expected::Done(OP_DELETE_GROUP),
             Call::JoinGroup { .. } => Expected::Done(OP_JOIN_GROUP),
             Call::LeaveGroup { .. } => Expected::Done(OP_LEAVE_GROUP),
-            Call::GroupOffset { .. } => Expected::StoredOffset,
-            Call::StoreGroupOffset { .. } => Expected::Done(OP_STORE_OFFSET),
+            Call::Offset { .. } => Expected::StoredOffset,
+            Call::StoreOffset { offset: None, .. } => Expected::Done(OP_DELETE_OFFSET),
+            Call::StoreOffset { .. } => Expected::Done(OP_STORE_OFFSET),
             Call::UpdateTopic { .. } => Expected::Done(OP_UPDATE_TOPIC),
             Call::FirstSince { .. } => Expected::FirstOffset,
+            Call::StreamIds => Expected::StreamIds,
+            Call::TopicIds { .. } => Expected::TopicIds,
+            Call::Users => Expected::Users,
+            Call::OwnUser => Expected::OwnUser,
+            Call::Grants { .. } => Expected::Grants,
+            Call::SetGrants { .. } => Expected::Done(OP_SET_GRANTS),
         }
     }
 
     /// The query for the node of a 0.9 cluster that takes this call, if it stores an offset.
     pub fn route_query(&self) -> Option<Query> {
-        let Call::StoreGroupOffset { stream, topic, group, partition, .. } = self else {
+        let Call::StoreOffset { stream, topic, consumer, partition, .. } = self else {
             return None;
         };
         let mut key = BytesMut::new();
-        put_offset_key(&mut key, (stream, topic), group, *partition).ok()?;
+        put_offset_key(&mut key, (stream, topic), consumer, *partition).ok()?;
         Some(Query::OffsetRoute(key.freeze()))
     }
 
@@ -167,13 +244,13 @@ impl Call {
                 put_name(&mut body, "group name", group)?;
                 0
             }
-            Call::GroupOffset { stream, topic, group, partition } => {
-                put_offset_key(&mut body, (stream, topic), group, *partition)?;
+            Call::Offset { stream, topic, consumer, partition } => {
+                put_offset_key(&mut body, (stream, topic), consumer, *partition)?;
                 codes::GET_CONSUMER_OFFSET_CODE
             }
-            Call::StoreGroupOffset { stream, topic, group, partition, offset } => {
-                put_offset_key(&mut body, (stream, topic), group, *partition)?;
-                body.put_u64_le(*offset);
+            Call::StoreOffset { stream, topic, consumer, partition, offset } => {
+                put_offset_key(&mut body, (stream, topic), consumer, *partition)?;
+                offset.iter().for_each(|offset| body.put_u64_le(*offset));
                 body.put_u8(ACK_QUORUM);
                 0
             }
@@ -184,6 +261,22 @@ impl Call {
                 let from = (WirePollingStrategy::timestamp(0).kind, time.0);
                 body = encode::poll_at(stream, topic, *partition, from, 1, false)?;
                 codes::POLL_MESSAGES_CODE
+            }
+            Call::StreamIds => codes::GET_STREAMS_CODE,
+            Call::TopicIds { stream } => {
+                put_name(&mut body, "stream name", stream)?;
+                codes::GET_TOPICS_CODE
+            }
+            Call::Users => codes::GET_USERS_CODE,
+            Call::OwnUser => codes::GET_ME_CODE,
+            Call::Grants { user } => {
+                put_name(&mut body, "user name", user)?;
+                codes::GET_USER_CODE
+            }
+            Call::SetGrants { user, grants } => {
+                put_name(&mut body, "user name", user)?;
+                grants.encode(&mut body);
+                0
             }
         };
         Ok(Draft::new(self.expected().operation(), code, body))
@@ -205,11 +298,19 @@ fn put_topic(body: &mut BytesMut, stream: &str, topic: &str) -> Result<(), WireE
 fn put_offset_key(
     body: &mut BytesMut,
     (stream, topic): (&Arc<str>, &Arc<str>),
-    group: &str,
+    consumer: &Consumer,
     partition: u32,
 ) -> Result<(), WireError> {
-    body.put_u8(KIND_CONSUMER_GROUP);
-    put_name(body, "group name", group)?;
+    let mut named = |kind, name: &str| {
+        body.put_u8(kind);
+        put_name(body, "consumer name", name)
+    };
+    match consumer {
+        Consumer::Group(name) => named(KIND_CONSUMER_GROUP, name)?,
+        Consumer::External(name) => named(KIND_EXTERNAL_GROUP, name)?,
+        Consumer::Named(name) => named(KIND_CONSUMER, name)?,
+        Consumer::Numbered(id) => put_consumer(body, *id),
+    }
     put_topic(body, stream, topic)?;
     body.put_u8(1);
     body.put_u32_le(partition);
@@ -247,11 +348,16 @@ impl From<Expect> for Expected {
 
 impl Expected {
     /// The kinds of reply that [`Expect`] does not have.
-    pub const MANAGED: [Expected; 4] = [
+    pub const MANAGED: [Expected; 9] = [
         Expected::Done(OP_STORE_OFFSET),
         Expected::Groups,
         Expected::StoredOffset,
         Expected::FirstOffset,
+        Expected::StreamIds,
+        Expected::TopicIds,
+        Expected::Users,
+        Expected::OwnUser,
+        Expected::Grants,
     ];
 
     /// Whether a reply with this operation byte can be the answer.
@@ -272,11 +378,16 @@ impl Expected {
         match self {
             Expected::Plain(expect) => expect.name(),
             Expected::Done(OP_UPDATE_TOPIC) => "update topic",
-            Expected::Done(OP_STORE_OFFSET) => "store consumer offset",
+            Expected::Done(OP_STORE_OFFSET | OP_DELETE_OFFSET) => "store consumer offset",
+            Expected::Done(OP_SET_GRANTS) => "update permissions",
             Expected::Done(_) => "change consumer group",
             Expected::Groups => "consumer groups",
             Expected::StoredOffset => "consumer offset",
             Expected::FirstOffset => "poll by time",
+            Expected::StreamIds => "streams",
+            Expected::TopicIds => "topics",
+            Expected::Users => "users",
+            Expected::OwnUser | Expected::Grants => "user",
         }
     }
 
@@ -291,7 +402,7 @@ impl Expected {
             Some(context) => v010::decode(expect, context, header, body),
             None => decode::decode(expect, header, body),
         };
-        let read: fn(&[u8]) -> Result<Answer, WireError> = match self {
+        let read: fn(Dialect, &[u8]) -> Result<Answer, WireError> = match self {
             Expected::Plain(expect) => return Ok(plain(expect, body)?.map(Answer::Plain)),
             Expected::FirstOffset => {
                 return Ok(match plain(Expect::Polled, body)? {
@@ -299,18 +410,24 @@ impl Expected {
                     other => other.map(Answer::Plain),
                 });
             }
-            Expected::Done(_) => |_| Ok(Answer::Done),
+            Expected::Done(_) => |_, _| Ok(Answer::Done),
             Expected::Groups => groups,
-            Expected::StoredOffset => stored_offset,
+            Expected::StoredOffset => |_, body| stored_offset(body),
+            Expected::StreamIds => |dialect, it| users::stream_ids(dialect, it).map(Answer::Ids),
+            Expected::TopicIds => |dialect, it| users::topic_ids(dialect, it).map(Answer::Ids),
+            Expected::Users => |dialect, it| users::users(dialect, it).map(Answer::Users),
+            Expected::OwnUser => |_, body| users::own_id(body).map(Answer::UserId),
+            Expected::Grants => |_, body| users::grants(body).map(Answer::Grants),
         };
+        let dialect = if context.is_some() { Dialect::V010 } else { Dialect::V09 };
         match outcome(header, body)? {
-            Ok(payload) => read(&payload).map(Ok),
+            Ok(payload) => read(dialect, &payload).map(Ok),
             Err(refused) => Ok(Err(refused)),
         }
     }
 }
 
-fn groups(payload: &[u8]) -> Result<Answer, WireError> {
+fn groups(dialect: Dialect, payload: &[u8]) -> Result<Answer, WireError> {
     let (mut rest, mut groups) = (Reader::new(payload), Vec::new());
     while !rest.rest().is_empty() {
         rest.array::<8>("group id and partition count")?;
@@ -322,7 +439,8 @@ fn groups(payload: &[u8]) -> Result<Answer, WireError> {
             seen: format!("\"{}\"", name.escape_ascii()),
             expected: "1 to 255 bytes of UTF-8",
         })?;
-        groups.push(GroupInfo { name: text.to_owned(), members });
+        let may_be_external = dialect == Dialect::V010;
+        groups.push(GroupInfo { name: text.to_owned(), members, may_be_external });
     }
     Ok(Answer::Groups(groups))
 }

@@ -23,6 +23,7 @@ mod options;
 pub mod record;
 pub mod run;
 pub mod session;
+pub(crate) mod users;
 pub(crate) mod v010;
 
 pub use assemble::BatchBuilder;

@@ -108,6 +108,10 @@ impl Core {
             Operation::DeleteConsumerGroup => self.delete_group(&decode(body)?),
             Operation::JoinConsumerGroup => self.join_group(&decode(body)?, call),
             Operation::LeaveConsumerGroup => self.leave_group(&decode(body)?, call),
+            Operation::UpdatePermissions => {
+                self.update_permissions(call, decode(body)?)?;
+                Ok(result(0))
+            }
             Operation::CreatePersonalAccessToken => self.create_token(decode(body)?, call.now),
             Operation::DeletePersonalAccessToken => {
                 let name = decode::<DeletePersonalAccessTokenRequest>(body)?.name;

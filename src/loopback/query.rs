@@ -57,7 +57,8 @@ impl Core {
             codes::GET_CLUSTER_METADATA_CODE => Some(self.nodes.roster().to_bytes()),
             codes::DESCRIBE_OPTIONS_CODE => Some(self.describe(&decode(body)?)),
             codes::GET_ME_CODE => self.client(call.connection),
-            codes::GET_USER_CODE => self.own_user(call, &decode(body)?),
+            codes::GET_USER_CODE => self.user(call, &decode(body)?)?,
+            codes::GET_USERS_CODE => Some(self.user_rows(call)?),
             codes::GET_CLIENT_CODE => {
                 self.client(decode::<GetClientRequest>(body)?.client_id.into())
             }

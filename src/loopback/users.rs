@@ -2,27 +2,31 @@
 //! is reported before a missing grant, as a server does. Statistics and clients are open to all.
 
 use bytes::Bytes;
-use iggy_binary_protocol::responses::users::{UserDetailsResponse, UserResponse};
+use iggy_binary_protocol::requests::users::UpdatePermissionsRequest;
+use iggy_binary_protocol::responses::users::UserResponse;
 use iggy_binary_protocol::{
     Operation, WireConsumer, WireDecode, WireEncode, WireGlobalPermissions, WireIdentifier,
-    WireName, WireOptions, WirePermissions, WireStreamPermissions, WireTopicPermissions, codes,
+    WireName, WireOptions, codes,
 };
 
 use super::answer::{Answer, Call, operation_of};
 use super::core::{Core, NON_REPLICATED, SEND};
 use super::inbound::Action;
-use super::messages::Target;
+use super::messages::{STREAM_NOT_FOUND, TOPIC_NOT_FOUND, Target};
 use super::v0_10::ROUTE;
 use crate::iggy_wire::ServerError;
-use crate::iggy_wire::grants::{Grants, Right};
+use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
 use crate::iggy_wire::management::OP_UPDATE_RESOURCE;
+
+const USER_NOT_FOUND: u32 = 20;
+const CANNOT_CHANGE_PERMISSIONS: u32 = 49;
 
 impl Core {
     /// See [`super::Control::set_user`]. `None` if a grant names nothing that exists.
     pub(super) fn set_user(&mut self, name: &str, password: &str, grants: &[&str]) -> Option<()> {
-        let mut permissions = global_permissions(false);
-        for grant in grants {
-            *self.flag(&mut permissions, grant)? = true;
+        let mut granted = Grants::global(GLOBAL_FLAGS.map(|flag| grants.contains(&flag)));
+        for grant in grants.iter().filter(|it| !GLOBAL_FLAGS.contains(it)) {
+            self.grant(&mut granted, grant)?;
         }
         let users = &mut self.settings.users;
         let id = users.iter().position(|(known, _)| known == name).unwrap_or(users.len());
@@ -31,61 +35,98 @@ impl Core {
             Some(known) => *known = user,
             None => users.push(user),
         }
-        self.grants.insert(u32::try_from(id).ok()?, Grants(Some(permissions)));
+        self.grants.insert(u32::try_from(id).ok()?, granted);
         Some(())
     }
 
-    fn flag<'a>(&self, all: &'a mut WirePermissions, grant: &str) -> Option<&'a mut bool> {
-        let Some((name, place)) = grant.split_once(' ') else {
-            return match grant {
-                "manage_streams" => Some(&mut all.global.manage_streams),
-                "read_streams" => Some(&mut all.global.read_streams),
-                "manage_topics" => Some(&mut all.global.manage_topics),
-                "read_topics" => Some(&mut all.global.read_topics),
-                "poll_messages" => Some(&mut all.global.poll_messages),
-                "send_messages" => Some(&mut all.global.send_messages),
-                _ => None,
-            };
-        };
+    fn grant(&self, all: &mut Grants, grant: &str) -> Option<()> {
+        let (name, place) = grant.split_once(' ')?;
         let (stream, topic) = place.split_once('/').map_or((place, None), |(s, t)| (s, Some(t)));
-        let stream_id = self.streams.id_of(stream)?;
-        let stream = entry(&mut all.streams, |it| it.stream_id == stream_id, no_stream(stream_id));
-        let Some(topic) = topic else {
-            return match name {
-                "manage_stream" => Some(&mut stream.manage_stream),
-                "read_stream" => Some(&mut stream.read_stream),
-                "manage_topics" => Some(&mut stream.manage_topics),
-                "read_topics" => Some(&mut stream.read_topics),
-                "poll_messages" => Some(&mut stream.poll_messages),
-                "send_messages" => Some(&mut stream.send_messages),
-                _ => None,
-            };
+        let stream = self.streams.id_of(stream)?;
+        let topics = &self.streams.get(stream)?.topics;
+        let topic = topic.map_or(Some(None), |name| topics.id_of(name).map(Some))?;
+        let right = match (name, topic) {
+            ("manage_stream", None) => Right::ManageStream,
+            ("read_stream", None) => Right::ReadStream,
+            ("manage_topics", None) => Right::CreateTopic,
+            ("read_topics", None) => Right::ListTopics,
+            ("manage_topic", Some(_)) => Right::ManageTopic,
+            ("read_topic", Some(_)) => Right::ReadTopic,
+            ("poll_messages", _) => Right::Poll,
+            ("send_messages", _) => Right::Send,
+            _ => return None,
         };
-        let topic_id = self.streams.get(stream_id)?.topics.id_of(topic)?;
-        let topic = entry(&mut stream.topics, |it| it.topic_id == topic_id, no_topic(topic_id));
-        match name {
-            "manage_topic" => Some(&mut topic.manage_topic),
-            "read_topic" => Some(&mut topic.read_topic),
-            "poll_messages" => Some(&mut topic.poll_messages),
-            "send_messages" => Some(&mut topic.send_messages),
-            _ => None,
-        }
+        all.grant(right, stream, topic);
+        Some(())
     }
 
-    /// The reply to a request for a user, which is answered only for the caller's own.
-    pub(super) fn own_user(&self, call: &Call, asked: &WireIdentifier) -> Option<Bytes> {
-        let id = self.bound(call.connection)?.user;
+    fn user_id(&self, asked: &WireIdentifier) -> Option<u32> {
+        let mut users = (0..).zip(&self.settings.users);
+        let found =
+            users.find(|(id, it)| asked.as_u32() == Some(*id) || asked.as_str() == Some(&it.0));
+        found.map(|(id, _)| id)
+    }
+
+    /// Fails unless the caller has the global permission that `is_set` selects.
+    fn require(&self, call: &Call, is_set: fn(&WireGlobalPermissions) -> bool) -> Result<(), u32> {
+        let allows = |it: &Grants| it.0.as_ref().is_some_and(|it| is_set(&it.global));
+        self.grants_of(call).is_none_or(allows).then_some(()).ok_or(ServerError::UNAUTHORIZED)
+    }
+
+    fn user_row(&self, id: u32) -> Option<Vec<u8>> {
         let username = WireName::new(self.settings.users.get(id as usize)?.0.as_str()).ok()?;
-        let is_own = asked.as_u32() == Some(id) || asked.as_str() == Some(username.as_str());
         let options = WireOptions::empty();
-        let user = UserResponse { id, created_at: 0, status: 1, username, options };
-        let granted = self.grants.get(&id).map(|grants| grants.0.clone());
-        let permissions = granted.unwrap_or_else(|| Some(global_permissions(true)));
-        let row = user.encoded_size();
-        let reply = UserDetailsResponse { user, permissions }.to_bytes();
-        // On 0.10 the user's row ends with an empty block of derived options.
+        let row = UserResponse { id, created_at: 0, status: 1, username, options }.to_bytes();
+        // On 0.10 the row ends with an empty block of derived options.
         let derived: &[u8] = if self.speaks_0_10() { &[0; 4] } else { &[] };
-        is_own.then(|| [&reply[..row], derived, &reply[row..]].concat().into())
+        Some([&row[..], derived].concat())
+    }
+
+    pub(super) fn user_rows(&self, call: &Call) -> Result<Bytes, u32> {
+        self.require(call, |it| it.read_users || it.manage_users)?;
+        Ok((0..).map_while(|id| self.user_row(id)).flatten().collect())
+    }
+
+    /// Every user may read itself.
+    pub(super) fn user(&self, call: &Call, asked: &WireIdentifier) -> Result<Option<Bytes>, u32> {
+        let id = self.user_id(asked);
+        if id != self.bound(call.connection).map(|it| it.user) {
+            self.require(call, |it| it.read_users || it.manage_users)?;
+        }
+        let Some((id, mut reply)) = id.and_then(|id| Some((id, self.user_row(id)?))) else {
+            return Ok(None);
+        };
+        match self.grants.get(&id).cloned().unwrap_or_else(|| Grants::global([true; 10])).0 {
+            Some(permissions) => {
+                let encoded = permissions.to_bytes();
+                let length = u32::try_from(encoded.len()).unwrap_or(u32::MAX).to_le_bytes();
+                reply.extend([&[1][..], &length, &encoded].concat());
+            }
+            None => reply.extend([0; 4]),
+        }
+        Ok(Some(reply.into()))
+    }
+
+    /// Server 0.9 takes any id, and 0.10 only those in use.
+    pub(super) fn update_permissions(
+        &mut self,
+        call: &Call,
+        request: UpdatePermissionsRequest,
+    ) -> Result<(), u32> {
+        self.require(call, |it| it.manage_users)?;
+        let id = self.user_id(&request.user_id).ok_or(USER_NOT_FOUND)?;
+        if id == 0 {
+            return Err(CANNOT_CHANGE_PERMISSIONS);
+        }
+        let granted = Grants(request.permissions);
+        for entry in granted.entries().iter().filter(|_| self.speaks_0_10()) {
+            let stream = self.streams.get(entry.stream_id).ok_or(STREAM_NOT_FOUND)?;
+            if entry.topics.iter().any(|it| stream.topics.get(it.topic_id).is_none()) {
+                return Err(TOPIC_NOT_FOUND);
+            }
+        }
+        self.grants.insert(id, granted);
+        Ok(())
     }
 
     /// On 0.10, drops the grants on deleted streams and topics, whose ids will be used again.
@@ -196,45 +237,4 @@ fn needed<'a>(call: &Call, body: &'a [u8]) -> Option<(Right, &'a [u8])> {
         }
     };
     Some((right, body))
-}
-
-/// The element that `is_it` selects, or `new` after it was appended.
-fn entry<T>(list: &mut Vec<T>, is_it: impl Fn(&T) -> bool, new: T) -> &mut T {
-    let at = list.iter().position(is_it).unwrap_or(list.len());
-    list.extend((at == list.len()).then_some(new));
-    &mut list[at]
-}
-
-fn global_permissions(granted: bool) -> WirePermissions {
-    let global = WireGlobalPermissions {
-        manage_servers: granted,
-        read_servers: granted,
-        manage_users: granted,
-        read_users: granted,
-        manage_streams: granted,
-        read_streams: granted,
-        manage_topics: granted,
-        read_topics: granted,
-        poll_messages: granted,
-        send_messages: granted,
-    };
-    WirePermissions { global, streams: Vec::new() }
-}
-
-fn no_stream(stream_id: u32) -> WireStreamPermissions {
-    WireStreamPermissions {
-        stream_id,
-        manage_stream: false,
-        read_stream: false,
-        manage_topics: false,
-        read_topics: false,
-        poll_messages: false,
-        send_messages: false,
-        topics: Vec::new(),
-    }
-}
-
-fn no_topic(topic_id: u32) -> WireTopicPermissions {
-    let (manage_topic, read_topic, poll_messages, send_messages) = Default::default();
-    WireTopicPermissions { topic_id, manage_topic, read_topic, poll_messages, send_messages }
 }

@@ -23,6 +23,7 @@ use crate::status::advice::{self, Advisor, Names};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
+use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
 pub use crate::status::{Condition, Status};
 use crate::time::Millis;
@@ -58,6 +59,8 @@ pub(crate) struct OffsetStatus {
     pub maps: FeedMaps,
     /// From the control thread, for status.
     pub figures: Vec<(SourceKey, OffsetFigures)>,
+    /// From the control thread too, each with the time at which it was added.
+    pub readiness: Vec<(SourceKey, Millis, ReadinessStatus)>,
 }
 
 pub(crate) type FeedMaps = BTreeMap<FeedId, FeedMap>;

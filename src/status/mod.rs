@@ -6,6 +6,7 @@ pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod member_report;
 pub(crate) mod offsets;
+pub(crate) mod readiness;
 pub(crate) mod reason;
 pub(crate) mod reload;
 pub(crate) mod requests;

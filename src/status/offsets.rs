@@ -6,6 +6,7 @@ pub(crate) struct OffsetCounts {
     pub synced: u64,
     pub behind: u64,
     pub active: u64,
+    pub ahead: u64,
     pub failed: u64,
 }
 

@@ -44,7 +44,7 @@ pub struct Task {
 impl Task {
     pub fn new() -> Task {
         let (copies, is_up, wants_leader, asked, wake_at, report_at) = Default::default();
-        let rounds = Rounds::new(INTERVAL);
+        let rounds = Rounds::new(INTERVAL, Default::default());
         Task { rounds, copies, is_up, wants_leader, asked, wake_at, report_at }
     }
 
@@ -112,7 +112,7 @@ impl Task {
         let (side, call) = self.asked.take().expect("a call");
         world.story.tell(|| format!("offsets: {side:?} {call:?}: {ending:?}"));
         if matches!(ending, Err(RequestError::Failed(Failure::Refused(58))))
-            && !matches!(call, Call::StoreGroupOffset { .. })
+            && !matches!(call, Call::StoreOffset { .. })
         {
             self.wants_leader[side as usize] = true;
             daemon.wires.close(world, Owner::Offsets, ConnId(side as u32));

@@ -20,6 +20,8 @@ use tidegate::iggy_wire::frame::{
 use super::client::PATIENCE;
 use super::newer::LOGIN;
 
+const GROUP: u8 = 2;
+const CREATE_STREAM: u8 = 128;
 const UPDATE_TOPIC: u8 = 133;
 const UPDATE_RESOURCE: u8 = 150;
 const CREATE: u8 = 139;
@@ -70,6 +72,15 @@ impl Groups {
         self.ask((DELETE, 0), 0, &[ids(topic), named(group)].concat()).expect("a group");
     }
 
+    pub fn create_stream(&mut self, name: &str) {
+        self.ask((CREATE_STREAM, 0), 0, &named(name)[1..]).expect("a new stream");
+    }
+
+    pub fn has_stream(&mut self, name: &str) -> bool {
+        let get = (OP_NON_REPLICATED, codes::GET_STREAM_CODE);
+        self.ask(get, 0, &named(name)).is_ok_and(|it| !it.is_empty())
+    }
+
     /// Changes one numeric option of the topic.
     pub fn set_option(&mut self, topic: &TopicName, key: &str, value: u64) {
         let length = u32::try_from(key.len()).expect("a short key").to_le_bytes();
@@ -105,8 +116,13 @@ impl Groups {
 
     /// Stores the offset of the last processed message, as a member.
     pub fn store(&mut self, topic: &TopicName, group: &str, partition: u32, offset: u64) {
+        self.store_as(topic, (GROUP, group), partition, offset);
+    }
+
+    /// The same for a consumer of any kind.
+    pub fn store_as(&mut self, topic: &TopicName, owner: (u8, &str), partition: u32, offset: u64) {
         let incarnation = self.incarnation(topic, partition).expect("a partition");
-        let body = [&key(topic, group, partition)[..], &offset.to_le_bytes(), &[1]].concat();
+        let body = [&key(topic, owner, partition)[..], &offset.to_le_bytes(), &[1]].concat();
         self.ask((STORE, 0), incarnation, &body).expect("an owned partition and a message");
     }
 
@@ -119,9 +135,18 @@ impl Groups {
 
     /// The stored offset; `None` also as long as there is no such topic or group.
     pub fn offset(&mut self, topic: &TopicName, group: &str, partition: u32) -> Option<u64> {
+        self.offset_as(topic, (GROUP, group), partition)
+    }
+
+    pub fn offset_as(
+        &mut self,
+        topic: &TopicName,
+        owner: (u8, &str),
+        partition: u32,
+    ) -> Option<u64> {
         let incarnation = self.incarnation(topic, partition)?;
         let get = (OP_NON_REPLICATED, codes::GET_CONSUMER_OFFSET_CODE);
-        let body = self.ask(get, incarnation, &key(topic, group, partition)).ok()?;
+        let body = self.ask(get, incarnation, &key(topic, owner, partition)).ok()?;
         (!body.is_empty()).then(|| number_at(&body, 12))
     }
 
@@ -203,7 +228,7 @@ fn ids(topic: &TopicName) -> Vec<u8> {
     [named(&topic.stream), named(&topic.topic)].concat()
 }
 
-/// The beginning of every request about a group's offset.
-fn key(topic: &TopicName, group: &str, partition: u32) -> Vec<u8> {
-    [vec![2], named(group), ids(topic), vec![1], partition.to_le_bytes().to_vec()].concat()
+/// The beginning of every request about an offset.
+fn key(topic: &TopicName, (kind, name): (u8, &str), partition: u32) -> Vec<u8> {
+    [vec![kind], named(name), ids(topic), vec![1], partition.to_le_bytes().to_vec()].concat()
 }

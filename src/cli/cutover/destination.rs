@@ -63,7 +63,12 @@ pub(super) fn compare_last(config: &Config, source: &MirrorPlan, saved: &Saved) 
         let verdict = verdict.unwrap_or_else(|error| Verdict::Failed(error.to_string()));
         Outcome::of_entry(entry, verdict)
     });
-    Verified { source: source.key.clone(), outcomes: outcomes.collect(), problems: Vec::new() }
+    Verified {
+        source: source.key.clone(),
+        outcomes: outcomes.collect(),
+        problems: Vec::new(),
+        refused_messages: 0,
+    }
 }
 
 async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, ReadError> {

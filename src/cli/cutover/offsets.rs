@@ -1,82 +1,42 @@
-//! The last sync of consumer offsets, and the groups that it leaves unfinished.
+//! What a cutover reports about the last sync of consumer offsets.
 
 use serde_json::{Value, json};
 
-use super::summary::few;
-use crate::batch::TopicName;
-use crate::cli::clusters::{Clusters, in_parallel, with_clusters};
-use crate::config::{Config, MirrorPlan};
-use crate::control::offsets::{Copies, Outcome, Report, sync_once};
-use crate::iggy_wire::management::{Answer, Call};
-use crate::statefile::FeedState;
+use crate::control::offsets::Report;
+use crate::status::readiness::kind;
 
 #[derive(Debug)]
-pub(super) struct Offsets {
-    report: Report,
-    /// The groups that are still in use upstream, and so may move on after the sync.
-    in_use: Vec<String>,
-}
+pub(super) struct Offsets(pub Report);
 
 impl Offsets {
-    pub fn sync<'a>(
-        config: &Config,
-        source: &MirrorPlan,
-        entries: impl Iterator<Item = &'a FeedState>,
-        is_dry: bool,
-    ) -> Offsets {
-        let in_use = in_parallel(config, source, &source.topics, async |clusters, plan| {
-            let TopicName { stream, topic } = plan.upstream.clone();
-            let Answer::Groups(groups) = clusters.up.call(&Call::Groups { stream, topic }).await?
-            else {
-                return Ok(Vec::new());
-            };
-            let used = groups.iter().filter(|group| group.members > 0);
-            Ok(used.map(|group| format!("group {:?} of {}", group.name, plan.upstream)).collect())
-        });
-        let copies = Copies::saved(entries);
-        let report = with_clusters(config, source, async |clusters| {
-            let Clusters { up, down } = clusters;
-            Ok(sync_once(&mut up.link, &mut down.link, &copies, is_dry).await)
-        });
-        let failed = |why: String| Report { problems: vec![why], ..Report::default() };
-        // The pass lists the same groups, and reports a failure to do so.
-        let in_use = in_use.into_iter().flat_map(Result::unwrap_or_default).collect();
-        Offsets { report: report.unwrap_or_else(|error| failed(error.to_string())), in_use }
-    }
-
-    /// An active group counts, because its member may be a daemon's and no later run syncs it.
-    pub fn failure(&self) -> Option<String> {
-        let active = self.report.groups.iter().filter(|it| it.outcome == Outcome::Active);
-        let active = active.map(|group| format!("{group}; stop its members there, or wait"));
-        let failures: Vec<String> = self.report.failures().chain(active).collect();
-        (!failures.is_empty()).then(|| format!("offsets are not synced ({})", few(&failures)))
-    }
-
+    /// The groups that are still in use upstream, and so may move on after the sync.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let in_use = self.in_use.iter().map(|group| {
-            format!(
-                "{group} still has members upstream, and will repeat what they read from now on"
-            )
-        });
-        let groups = self.report.groups.iter();
-        let skipped = groups.filter(|it| matches!(it.outcome, Outcome::Behind | Outcome::Active));
-        in_use.chain(skipped.map(|group| format!("not synced: {group}")))
+        self.0.groups.iter().filter(|it| it.is_in_use).map(|group| {
+            let name = group.name();
+            format!("{name} still has members upstream, and will repeat what they read from now on")
+        })
     }
 
     pub fn text(&self) -> String {
-        let (synced, all) = (self.report.counts().synced, self.report.groups.len());
-        format!("{synced} of {all} consumer groups")
+        format!("{} of {} consumer groups", self.0.counts().synced, self.0.groups.len())
+    }
+
+    /// The groups that were moved back.
+    pub fn rewound(&self) -> impl Iterator<Item = String> {
+        let groups = self.0.groups.iter().filter(|it| it.moves.iter().any(|it| it.to < it.from));
+        groups.map(ToString::to_string)
     }
 
     pub fn json(&self) -> Value {
-        let counts = self.report.counts();
+        let counts = self.0.counts();
         json!({
             "groups_synced": counts.synced,
             "groups_behind": counts.behind,
             "groups_active": counts.active,
+            "groups_ahead": counts.ahead,
             "groups_failed": counts.failed,
-            "groups": self.report.groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "problems": self.report.problems,
+            "groups": self.0.groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "problems": self.0.problems,
         })
     }
 }
@@ -88,4 +48,17 @@ pub(super) fn last_sync(source: &Value) -> String {
         None => "were never synced, or not since the daemon's last start".to_owned(),
     };
     format!("consumer offsets {when}; consumers will repeat what they have read since")
+}
+
+/// The daemon's last readiness report, which cannot be renewed once upstream is gone.
+pub(super) fn last_readiness(source: &Value) -> Vec<String> {
+    let report = &source["readiness"];
+    let Some(at) = report["checked_at"].as_str() else {
+        return vec!["users, permissions and groups that are ahead cannot be compared".to_owned()];
+    };
+    let lists = ["obstacles", "warnings"].into_iter().filter_map(|it| report[it].as_array());
+    // These two only repeat that upstream is gone.
+    let is_news = |it: &&Value| it["kind"] != kind::OFFSETS && it["kind"] != kind::CHECK_FAILED;
+    let details = lists.flatten().filter(is_news).filter_map(|it| it["detail"].as_str());
+    details.map(|detail| format!("as of {at}, {detail}")).collect()
 }

@@ -11,6 +11,7 @@ use super::survey::Survey;
 use crate::batch::TopicName;
 use crate::cli::Exit;
 use crate::cli::verify::outcome::{Verified, topic_json};
+use crate::status::readiness::{Readiness, kind};
 
 /// The most names in one line.
 const MOST_NAMED: usize = 3;
@@ -23,7 +24,6 @@ pub(super) enum Obstacle {
     Behind,
     TopicsRefused,
     Tails,
-    Offsets,
 }
 
 impl Obstacle {
@@ -34,7 +34,6 @@ impl Obstacle {
             Obstacle::Behind => "behind",
             Obstacle::TopicsRefused => "topics_refused",
             Obstacle::Tails => "tails",
-            Obstacle::Offsets => "offsets",
         }
     }
 }
@@ -120,6 +119,8 @@ pub(super) struct Summary {
     pub warnings: Vec<String>,
     pub tails: Option<Verified>,
     pub offsets: Option<Offsets>,
+    /// Its obstacles and warnings follow those above.
+    pub readiness: Readiness,
     /// The topics whose marks were removed, or would be.
     pub marked: Option<usize>,
     /// What ended the command early.
@@ -128,12 +129,27 @@ pub(super) struct Summary {
 
 impl Summary {
     pub fn is_refused(&self) -> bool {
-        !self.is_forced && !self.obstacles.is_empty()
+        !self.is_forced && self.all_obstacles().next().is_some()
+    }
+
+    /// The kind, the exit code and the detail of each obstacle.
+    fn all_obstacles(&self) -> impl Iterator<Item = (&'static str, Exit, &str)> {
+        let own = self.obstacles.iter().map(|(it, (exit, why))| (it.as_str(), *exit, &**why));
+        own.chain(self.readiness.obstacles.iter().map(|it| {
+            let is_peer = [kind::OFFSETS, kind::CHECK_FAILED].contains(&it.kind);
+            (it.kind, if is_peer { Exit::Peer } else { Exit::Findings }, &*it.detail)
+        }))
+    }
+
+    fn all_warnings(&self) -> Vec<String> {
+        let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
+        let in_use = self.offsets.iter().flat_map(Offsets::warnings);
+        self.warnings.iter().cloned().chain(in_use).chain(shared).collect()
     }
 
     pub fn exit(&self) -> Exit {
-        let refusal = self.obstacles.values().next().filter(|_| self.is_refused());
-        self.failure.as_ref().or(refusal).map_or(Exit::Ok, |(exit, _)| *exit)
+        let refusal = self.all_obstacles().next().filter(|_| self.is_refused()).map(|it| it.1);
+        self.failure.as_ref().map(|(exit, _)| *exit).or(refusal).unwrap_or(Exit::Ok)
     }
 
     /// The result as a code, and in words.
@@ -151,9 +167,11 @@ impl Summary {
     fn exceptions(&self) -> String {
         let has = |obstacle| self.obstacles.contains_key(&obstacle);
         let starts_late = self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
+        let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
         let all = [
             (true, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
+            (is_shorter && !starts_late, "older messages that the destination does not hold"),
             (has(Obstacle::TopicsRefused), "the topics that are left out"),
             (has(Obstacle::Tails), "what the tails show"),
         ];
@@ -179,13 +197,15 @@ impl Summary {
         let verb = if self.is_dry_run { "would be" } else { "were" };
         if let Some(offsets) = &self.offsets {
             add("", &format!("the offsets of {} {verb} synced", offsets.text()));
+            let label = if self.is_dry_run { "would rewind: " } else { "rewound: " };
+            offsets.rewound().for_each(|it| add(label, &it));
         }
         if let Some(count) = self.marked {
             add("", &format!("the marks of {count} destination topics {verb} removed"));
         }
-        self.warnings.iter().for_each(|it| add("warning: ", it));
+        self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.is_forced { "forced: " } else { "refused: " };
-        self.obstacles.values().for_each(|(_, why)| add(label, why));
+        self.all_obstacles().for_each(|(_, _, why)| add(label, why));
         self.failure.iter().for_each(|(_, why)| add("error: ", why));
         let only = if self.topics.is_empty() { String::new() } else { few(&self.topics) + ": " };
         add(&only, self.result().1);
@@ -193,8 +213,8 @@ impl Summary {
     }
 
     pub fn json(&self, source: &str) -> Value {
-        let obstacles = self.obstacles.iter();
-        let obstacles = obstacles.map(|(it, (_, why))| json!({"kind": it.as_str(), "detail": why}));
+        let obstacles =
+            self.all_obstacles().map(|(kind, _, why)| json!({"kind": kind, "detail": why}));
         json!({
             "source": source,
             "topics": self.topics,
@@ -204,7 +224,8 @@ impl Summary {
             "stopped": self.stops.json(),
             "missing": self.missing.iter().map(Missing::json).collect::<Vec<_>>(),
             "upstream_seen_at": self.upstream_seen_at,
-            "warnings": self.warnings,
+            "warnings": self.all_warnings(),
+            "readiness": self.offsets.as_ref().map(|_| &self.readiness),
             "tails": self.tails.as_ref().map(Verified::json),
             "offsets": self.offsets.as_ref().map(Offsets::json),
             "marked_topics": self.marked,

@@ -108,6 +108,7 @@ pub(super) struct Source {
     pub units: Option<Units>,
     /// It has no `status` and no `since`.
     pub bottleneck: Option<Condition>,
+    pub readiness: Readiness,
     pub totals: Totals,
     pub findings: Vec<Finding>,
     pub feeds: Vec<Feed>,
@@ -130,6 +131,20 @@ pub(super) struct Whole {
     /// The condition at the member that was asked.
     #[serde(skip)]
     pub own: Condition,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Readiness {
+    pub obstacles: Vec<Concern>,
+    pub warnings: Vec<Concern>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Concern {
+    pub kind: Text,
+    pub detail: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -13,6 +13,7 @@ use super::{Error, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
+use crate::status::reason::CUT_OVER;
 
 /// The partitions, destinations or snapshots that are printed.
 const MAX_DETAILS: usize = 50;
@@ -119,8 +120,21 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
         let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;
         Some(format!("{} is limited by {reason}: {detail}\n  to do: {advice}", source.key))
     }));
+    blocks.extend(sources.iter().filter_map(readiness));
     blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));
     blocks.join("\n\n")
+}
+
+/// What stands between the clients and a move. It no longer matters after a cutover.
+fn readiness(source: &Source) -> Option<String> {
+    let lists =
+        [("obstacle", &source.readiness.obstacles), ("warning", &source.readiness.warnings)];
+    let lines = lists.into_iter().flat_map(|(label, list)| {
+        list.iter().map(move |it| format!("\n  {label} ({}): {}", it.kind, it.detail))
+    });
+    let lines: String = lines.collect();
+    let is_shown = !lines.is_empty() && *source.condition.reason != *CUT_OVER.code;
+    is_shown.then(|| format!("{}: before a cutover{lines}", source.key))
 }
 
 #[cfg(test)]

@@ -43,6 +43,8 @@ pub(in crate::cli) struct Tally {
     pub before_since: u64,
     /// Below the offset map: before the start of the copy, or of a rebuilt position.
     pub before_start: u64,
+    /// The messages that upstream holds and that were not compared, for whatever reason.
+    pub left_out: u64,
 }
 
 impl AddAssign for Tally {
@@ -55,6 +57,7 @@ impl AddAssign for Tally {
         add(&mut self.sampled_out, other.sampled_out);
         add(&mut self.before_since, other.before_since);
         add(&mut self.before_start, other.before_start);
+        add(&mut self.left_out, other.left_out);
     }
 }
 

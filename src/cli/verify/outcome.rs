@@ -144,6 +144,8 @@ pub(in crate::cli) struct Verified {
     pub outcomes: Vec<Outcome>,
     /// Why all or a part of the source was not verified, with the exit code that follows.
     pub problems: Vec<(Exit, String)>,
+    /// The messages of the matching topics that the mirror refuses to copy.
+    pub refused_messages: u64,
 }
 
 /// A difference comes first, because it is certain whatever else could not be read.
@@ -165,7 +167,12 @@ pub(super) fn result(exit: Exit, tally: Tally) -> &'static str {
 
 impl Verified {
     pub fn refused(source: &SourceKey, exit: Exit, why: String) -> Verified {
-        Verified { source: source.clone(), outcomes: Vec::new(), problems: vec![(exit, why)] }
+        Verified {
+            source: source.clone(),
+            outcomes: Vec::new(),
+            problems: vec![(exit, why)],
+            refused_messages: 0,
+        }
     }
 
     pub fn exit(&self) -> Exit {
@@ -174,7 +181,7 @@ impl Verified {
     }
 
     pub fn tally(&self) -> Tally {
-        let mut sum = Tally::default();
+        let mut sum = Tally { left_out: self.refused_messages, ..Tally::default() };
         self.outcomes.iter().for_each(|outcome| sum += outcome.tally);
         sum
     }
@@ -202,6 +209,11 @@ impl Verified {
         lines
     }
 
+    /// Whether every message that upstream holds was compared, and is equal.
+    pub fn is_complete(&self) -> bool {
+        self.exit() == Exit::Ok && self.intact() == 0 && self.tally().left_out == 0
+    }
+
     fn intact(&self) -> usize {
         self.outcomes.iter().filter(|it| it.verdict == Verdict::LastCopyIntact).count()
     }
@@ -223,6 +235,9 @@ impl Verified {
             );
         }
         let partitions = self.outcomes.iter().filter(|it| it.tally.compared > 0).count();
+        let is_partial = tally.left_out > 0 && self.exit() == Exit::Ok;
+        let result =
+            if is_partial && tally.compared > 0 { "the compared part is equal" } else { &result };
         let mut text =
             format!("{result}: {} messages compared in {partitions} partitions", tally.compared);
         for (count, what) in [
@@ -233,6 +248,9 @@ impl Verified {
             (tally.before_start, "before the start of the saved copy"),
         ] {
             text.extend((count > 0).then(|| format!(", {count} {what}")));
+        }
+        if is_partial {
+            text += &format!("; upstream holds {} messages that were not compared", tally.left_out);
         }
         text
     }
@@ -249,6 +267,7 @@ impl Verified {
         json!({
             "source": *self.source,
             "result": if is_skipped { "not_verified" } else { self.result() },
+            "complete": !is_skipped && self.is_complete(),
             "messages": self.tally(),
             "problems": self.problems.iter().map(|(_, why)| why).collect::<Vec<_>>(),
             "partitions": self.outcomes.iter().map(Outcome::json).collect::<Vec<_>>(),

@@ -127,7 +127,9 @@ impl Reader<'_> {
             return Ok(Outcome::of_entry(entry, Verdict::NoState));
         };
         self.compare(clusters, entry, &mut comparison, depth).await?;
-        let (tally, difference) = comparison.finish();
+        let (mut tally, difference) = comparison.finish();
+        let held = original.partition(*partition).map_or(0, |row| row.messages_count);
+        tally.left_out = held.saturating_sub(tally.compared);
         let verdict = match difference {
             Some(difference) => Verdict::Different(difference),
             None if tally.compared == 0 => Verdict::NothingToCompare,
@@ -252,7 +254,7 @@ async fn unsaved(
         let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
         outcomes.push(match end {
             0 => Outcome {
-                tally: Tally { not_yet_copied, ..Tally::default() },
+                tally: Tally { not_yet_copied, left_out: not_yet_copied, ..Tally::default() },
                 ..Outcome::new(topic, Some(partition), Verdict::NotStarted)
             },
             _ => Outcome::new(topic, Some(partition), Verdict::NoState),

@@ -8,13 +8,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use toml::Spanned;
+use toml::de::DeValue;
+
 use super::{
     check_retry_order, policy, read_batch_bytes, read_cluster_key, read_on_corrupt_state,
     read_topic,
 };
 use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::Clusters;
-use crate::config::mirror_options::{BadRecordPolicy, MaxConnections, MirrorOptions};
+use crate::config::mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 use crate::config::plan::{
     InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
     OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
@@ -24,6 +27,8 @@ use crate::config::selection::Selection;
 use crate::time::Timestamp;
 
 const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 10..=1 << 40;
+/// Each one costs a request for every partition in every round.
+const MAX_STANDALONE_CONSUMERS: usize = 256;
 
 // The first choice of each policy is its default.
 pub(super) const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
@@ -133,10 +138,47 @@ fn read_options(
         max_upstream_connections: MaxConnections(connections as usize),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(interval),
+        standalone_consumers: read_standalone_consumers(section),
+        sync_permissions: section.boolean_or("sync_permissions", false),
         on_bad_record: read_on_bad_record(section),
         max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
         start_time,
     }
+}
+
+fn read_standalone_consumers(section: &Section<'_>) -> Vec<ConsumerId> {
+    const KEY: &str = "standalone_consumers";
+    let expected = "an array of names of 1 to 255 bytes, or of ids up to 4294967295";
+    let advice = "write it as [\"mailer\", 7]";
+    section.record_default(KEY, Vec::<String>::new());
+    let Some(value) = section.value(KEY).map(Spanned::get_ref) else { return Vec::new() };
+    let Some(items) = value.as_array() else {
+        section.wrong_type(KEY, value, expected, advice);
+        return Vec::new();
+    };
+    if items.len() > MAX_STANDALONE_CONSUMERS {
+        let (seen, most) = (format!("{} consumers", items.len()), MAX_STANDALONE_CONSUMERS);
+        section.fail(KEY, words(seen, format!("at most {most}"), "move some into groups"));
+    }
+    let mut consumers = Vec::new();
+    for item in items.iter() {
+        let consumer = match item.get_ref() {
+            DeValue::String(_) => {
+                let Some(name) = section.text_of(KEY, item).map(|it| it.value) else { continue };
+                (1..=255).contains(&name.len()).then(|| ConsumerId::Name(name.into()))
+            }
+            DeValue::Integer(id) => {
+                u32::from_str_radix(id.as_str(), id.radix()).ok().map(ConsumerId::Number)
+            }
+            _ => None,
+        };
+        match consumer {
+            Some(consumer) if consumers.contains(&consumer) => {}
+            Some(consumer) => consumers.push(consumer),
+            None => section.wrong_type(KEY, item.get_ref(), expected, advice),
+        }
+    }
+    consumers
 }
 
 fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {

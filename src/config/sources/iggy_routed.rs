@@ -21,7 +21,7 @@ use crate::config::{
 pub(crate) const KIND: &str = "iggy_routed";
 
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
-const MIRROR_KEYS: [(&[&str], &str); 9] = [
+const MIRROR_KEYS: [(&[&str], &str); 11] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
     (&["partitions"], "the number of the upstream partition is the partition key"),
     (&["state_interval"], "it saves its position after each acked batch"),
@@ -29,6 +29,8 @@ const MIRROR_KEYS: [(&[&str], &str); 9] = [
     (&["on_bad_record", "dead_letter"], "routing.admission has the policy for refused messages"),
     (&["sync_topic_options"], "routing.topic_defaults has the options of its topics"),
     (&["sync_consumer_offsets", "consumer_offsets_interval"], "it keeps no map of offsets"),
+    (&["standalone_consumers"], "it keeps no map of offsets"),
+    (&["sync_permissions"], "its topics are no copies of upstream's"),
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
     (&["max_upstream_connections"], "it reads over one connection"),
 ];

@@ -98,6 +98,11 @@ impl Listing {
         self.streams.values().map(|stream| stream.newest).max().unwrap_or(0)
     }
 
+    /// Whether the list of streams has shown a matching one without topics.
+    pub fn has_empty_streams(&self) -> bool {
+        self.streams.values().any(|it| it.created_at != 0 && it.count == Some(0))
+    }
+
     fn handle_streams(&mut self, shown: &[StreamInfo]) {
         let named = named_streams(&self.selection);
         let mut before = std::mem::take(&mut self.streams);

@@ -209,6 +209,10 @@ impl Discovery {
         self.listed_at
     }
 
+    pub fn has_empty_streams(&self) -> bool {
+        self.listing.has_empty_streams()
+    }
+
     /// Why the current pass does not advance.
     pub fn failure(&self) -> Option<&Condition> {
         self.failure.as_ref()

@@ -34,6 +34,15 @@ pub(super) enum Translated {
 }
 
 impl Copied {
+    /// The offsets from `next` up to the position, without the gaps and holes, which have their own
+    /// report.
+    pub fn offsets_from(&self, next: u64) -> u64 {
+        let start = self.map.pieces().first().map_or(0, |it| it.from_upstream).min(self.position);
+        let copied = self.map.shared(self.position);
+        let copied = copied.map(|it| (it.upstream + it.len).saturating_sub(next).min(it.len));
+        copied.fold(start.saturating_sub(next), u64::saturating_add)
+    }
+
     /// Translates the offset of the last message that a consumer has processed, if any.
     pub fn translate(&self, stored: Option<u64>) -> Translated {
         let wanted = stored.map_or(0, |offset| offset.saturating_add(1));
@@ -79,6 +88,12 @@ impl Copies {
 
     pub(super) fn set(&mut self, topic: TopicPlan, partition: u32, copied: Option<Copied>) {
         self.0.entry(topic).or_default().insert(partition, copied);
+    }
+
+    /// Keeps these topics and no others, even if nothing of them is copied yet.
+    pub fn restrict_to(&mut self, topics: &[TopicPlan]) {
+        let mut before = std::mem::take(&mut self.0);
+        self.0.extend(topics.iter().map(|it| (it.clone(), before.remove(it).unwrap_or_default())));
     }
 
     /// Another member copies the partition from now on.

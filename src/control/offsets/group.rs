@@ -1,12 +1,13 @@
-//! Advances one consumer group at the destination.
+//! Moves one consumer group, or one standalone consumer, at the destination.
 //!
 //! ```text
 //! create ─▶ compare each ─▶ join ─▶ identify ─▶ (read ─▶ count members ─▶ store) each ─▶ leave
-//!                └─ nothing to advance ─▶ done
+//!                └─ nothing to move ─▶ done
 //! ```
 //!
-//! A server lets only the member that owns a partition store its offset. An offset is therefore
-//! read again as a member, when no consumer can change it, and stored only if it is greater.
+//! A server lets only the member that owns a partition store a group's offset. An offset is
+//! therefore read again as a member, when no consumer can change it. External and standalone
+//! offsets need no membership.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,20 +19,34 @@ use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::management::{Answer, Call, Consumer};
 use crate::iggy_wire::{Reply, Request, ServerError};
 
 /// The offset is above the partition's end.
 const INVALID_OFFSET: u32 = 4100;
+/// There is no offset to delete.
+const OFFSET_NOT_FOUND: u32 = 3021;
 /// The session does not own the partition. Edge releases of 0.9 answer 20.
 const NOT_THE_OWNER: [u32; 2] = [5009, 20];
 
-/// The offset that a group should have in one partition of the destination.
+/// The offset that a consumer should have in one partition of the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub partition: u32,
     pub epoch: u64,
-    pub offset: u64,
+    /// It is the group's offset as [`Consumer::External`].
+    pub is_external: bool,
+    pub offset: Option<u64>,
+    /// A greater offset would skip a message. Otherwise the consumer has read beyond the copy.
+    pub is_exact: bool,
+}
+
+/// What happens to an offset that is greater than the wanted one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfAhead {
+    Refuse,
+    Keep,
+    Rewind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,14 +66,13 @@ pub(super) struct GroupSync {
     /// Of the destination topic.
     created_at: u64,
     is_dry: bool,
+    if_ahead: IfAhead,
     /// The group is done when there are none.
     steps: VecDeque<Step>,
     /// The group had members at the destination, so its offsets are only compared.
     pub has_members: bool,
     /// The destination may count this session as a member.
     pub has_joined: bool,
-    /// Every wanted offset is known to be reached.
-    pub is_settled: bool,
     pub report: GroupReport,
 }
 
@@ -67,17 +81,17 @@ impl GroupSync {
         (topic, created_at): (TopicPlan, u64),
         mut report: GroupReport,
         wanted: &[Wanted],
-        is_dry: bool,
+        (is_dry, if_ahead): (bool, IfAhead),
     ) -> GroupSync {
         let mut steps: VecDeque<_> = wanted.iter().copied().map(Step::Compare).collect();
         if report.is_new && is_dry {
-            let moves = wanted.iter().map(|it| it.moved(None));
+            let moves = wanted.iter().filter(|it| it.offset.is_some()).map(|it| it.moved(None));
             (report.moves, steps) = (moves.collect(), VecDeque::new());
         } else if report.is_new {
             steps.push_front(Step::Create);
         }
-        let (has_members, has_joined, is_settled) = (false, false, true);
-        GroupSync { topic, created_at, is_dry, steps, has_members, has_joined, is_settled, report }
+        let (has_members, has_joined) = (false, false);
+        GroupSync { topic, created_at, is_dry, if_ahead, steps, has_members, has_joined, report }
     }
 
     /// The next call to the destination, if there is one.
@@ -86,14 +100,16 @@ impl GroupSync {
             && !copies.is_current(&self.topic, wanted.partition, wanted.epoch)
         {
             self.steps.pop_front();
-            self.postpone();
+            self.report.note(Outcome::Behind);
         }
         let TopicName { stream, topic } = self.topic.downstream.clone();
-        let group: Arc<str> = self.report.group.as_str().into();
+        let group: Arc<str> = self.report.consumer.name();
+        let owner = |it: Wanted| (self.report.consumer.of_kind(it.is_external), it.partition);
         Some(match *self.steps.front()? {
             Step::Create => Call::CreateGroup { stream, topic, group },
-            Step::Compare(Wanted { partition, .. }) | Step::Read(Wanted { partition, .. }) => {
-                Call::GroupOffset { stream, topic, group, partition }
+            Step::Compare(wanted) | Step::Read(wanted) => {
+                let (consumer, partition) = owner(wanted);
+                Call::Offset { stream, topic, consumer, partition }
             }
             Step::Join => {
                 self.has_joined = true;
@@ -101,8 +117,9 @@ impl GroupSync {
             }
             Step::Identify => Call::Plain(Request::Topic { stream, topic }),
             Step::Count(..) => Call::Groups { stream, topic },
-            Step::Store(Wanted { partition, offset, .. }, _) => {
-                Call::StoreGroupOffset { stream, topic, group, partition, offset }
+            Step::Store(wanted, _) => {
+                let (consumer, partition) = owner(wanted);
+                Call::StoreOffset { stream, topic, consumer, partition, offset: wanted.offset }
             }
         })
     }
@@ -126,38 +143,35 @@ impl GroupSync {
         match (step, &ending) {
             (Step::Create | Step::Join, Ok(_)) => {}
             (Step::Create, _) if refusal(&ending).is_some_and(ServerError::is_exists) => {}
-            (Step::Compare(wanted) | Step::Read(wanted), Ok(Answer::Offset(stored)))
-                if *stored >= Some(wanted.offset) => {}
-            (Step::Compare(_), Ok(Answer::Offset(_))) if self.has_members => {
-                self.give_up(Outcome::Active);
-            }
-            (Step::Compare(wanted), Ok(Answer::Offset(stored))) if self.is_dry => {
-                self.report.moves.push(wanted.moved(*stored));
-            }
-            (Step::Compare(wanted), Ok(Answer::Offset(_))) => {
-                if !matches!(self.steps.back(), Some(Step::Read(_))) {
-                    self.steps.extend([Step::Join, Step::Identify]);
-                }
-                self.steps.push_back(Step::Read(wanted));
-            }
+            (Step::Compare(wanted), Ok(Answer::Offset(stored))) => self.compare(wanted, *stored),
             (Step::Identify, Ok(Answer::Plain(Reply::Topic(info)))) => {
                 if info.as_ref().is_none_or(|info| info.created_at != self.created_at) {
                     self.give_up(Outcome::Failed("destination: the topic was replaced".into()));
                 }
             }
             (Step::Read(wanted), Ok(Answer::Offset(stored))) => {
-                self.steps.push_front(Step::Count(wanted, *stored));
+                if self.must_move(wanted, *stored) {
+                    let next =
+                        if self.needs_membership(wanted) { Step::Count } else { Step::Store };
+                    self.steps.push_front(next(wanted, *stored));
+                }
             }
             (Step::Count(wanted, stored), Ok(Answer::Groups(groups))) => {
-                match groups.iter().find(|it| it.name == self.report.group).map(|it| it.members) {
+                let name = self.report.consumer.name();
+                match groups.iter().find(|it| *it.name == *name).map(|it| it.members) {
                     Some(1) => self.steps.push_front(Step::Store(wanted, stored)),
                     Some(2..) => self.give_up(Outcome::Active),
                     _ => self.give_up(Outcome::Failed("destination: the membership ended".into())),
                 }
             }
             (Step::Store(wanted, stored), Ok(_)) => self.report.moves.push(wanted.moved(stored)),
+            (Step::Store(Wanted { offset: None, .. }, _), _) if code == Some(OFFSET_NOT_FOUND) => {}
             // The destination has lost messages, which the feed will copy again.
-            (Step::Store(..), _) if code == Some(INVALID_OFFSET) => self.postpone(),
+            (Step::Store(wanted, stored), _)
+                if code == Some(INVALID_OFFSET) && stored < wanted.offset =>
+            {
+                self.report.note(Outcome::Behind);
+            }
             _ => {
                 // The right to read a topic includes every other that is needed here.
                 let (side, topic) = (Side::Downstream, &self.topic.downstream);
@@ -166,13 +180,47 @@ impl GroupSync {
         }
     }
 
-    fn postpone(&mut self) {
-        self.is_settled = false;
-        self.report.note(Outcome::Behind);
+    fn compare(&mut self, wanted: Wanted, stored: Option<u64>) {
+        if !self.must_move(wanted, stored) {
+            return;
+        }
+        if self.has_members {
+            return self.report.note(Outcome::Active);
+        }
+        if self.is_dry {
+            return self.report.moves.push(wanted.moved(stored));
+        }
+        // The first of these steps follows the comparisons.
+        let first = self.steps.iter().position(|it| !matches!(it, Step::Compare(_)));
+        if first.is_none() {
+            self.steps.push_back(Step::Identify);
+        }
+        let first = first.unwrap_or(self.steps.len() - 1);
+        if self.needs_membership(wanted) && self.steps[first] != Step::Join {
+            self.steps.insert(first, Step::Join);
+        }
+        self.steps.push_back(Step::Read(wanted));
+    }
+
+    /// Records an offset that is ahead and stays so.
+    fn must_move(&mut self, wanted: Wanted, stored: Option<u64>) -> bool {
+        if stored <= wanted.offset || !wanted.is_exact {
+            return stored < wanted.offset;
+        }
+        match self.if_ahead {
+            IfAhead::Rewind => return true,
+            IfAhead::Refuse => self.report.note(Outcome::Ahead),
+            IfAhead::Keep => {}
+        }
+        self.report.ahead.push(wanted.moved(stored));
+        false
+    }
+
+    fn needs_membership(&self, wanted: Wanted) -> bool {
+        matches!(self.report.consumer, Consumer::Group(_)) && !wanted.is_external
     }
 
     fn give_up(&mut self, outcome: Outcome) {
-        self.is_settled = false;
         self.steps.clear();
         self.report.note(outcome);
     }

@@ -1,12 +1,13 @@
 //! One pass over all topics, one call at a time. It leaves every group that it joins.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::copies::Copies;
 use super::report::{Report, describe, is_busy, refusal};
-use super::topic::{Settled, TopicSync};
-use super::{Ending, Next};
+use super::topic::TopicSync;
+use super::{Ending, Next, Rules};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
@@ -22,13 +23,14 @@ const NOT_A_MEMBER: [u32; 3] = [5000, 5003, 5006];
 /// What a pass leaves to the next one.
 #[derive(Default)]
 pub(super) struct Memory {
-    pub settled: BTreeMap<TopicPlan, Settled>,
+    /// The topics without consumers, about which the destination had nothing to report.
+    pub plain: BTreeSet<TopicPlan>,
     /// The group to leave. On 0.10 a membership outlives connections, so only an answer ends it.
-    joined: Option<(TopicName, String)>,
+    joined: Option<(TopicName, Arc<str>)>,
 }
 
 pub(crate) struct Pass {
-    is_dry: bool,
+    rules: Arc<Rules>,
     topics: VecDeque<TopicPlan>,
     current: Option<TopicSync>,
     memory: Memory,
@@ -41,14 +43,13 @@ pub(crate) struct Pass {
 }
 
 impl Pass {
-    /// A dry pass only reads.
-    pub fn new(copies: &Copies, is_dry: bool) -> Pass {
-        Pass::after(Memory::default(), copies, is_dry)
+    pub fn new(copies: &Copies, rules: Rules) -> Pass {
+        Pass::after(Memory::default(), copies, Arc::new(rules))
     }
 
-    pub(super) fn after(memory: Memory, copies: &Copies, is_dry: bool) -> Pass {
+    pub(super) fn after(memory: Memory, copies: &Copies, rules: Arc<Rules>) -> Pass {
         Pass {
-            is_dry,
+            rules,
             topics: copies.topics().cloned().collect(),
             current: None,
             must_leave: memory.joined.is_some(),
@@ -66,18 +67,18 @@ impl Pass {
                 return next;
             }
             if let Some((name, group)) = self.memory.joined.as_ref().filter(|_| self.must_leave) {
-                let (TopicName { stream, topic }, group) = (name.clone(), group.as_str().into());
+                let (TopicName { stream, topic }, group) = (name.clone(), group.clone());
                 return Next::Call(Side::Downstream, Call::LeaveGroup { stream, topic, group });
             }
             let Some(sync) = &mut self.current else {
                 let Some(topic) = self.topics.pop_front() else { return Next::Done };
-                let before = self.memory.settled.remove(&topic).unwrap_or_default();
-                self.current = Some(TopicSync::new(topic, copies, before, self.is_dry));
+                let was_plain = self.memory.plain.remove(&topic);
+                self.current = Some(TopicSync::new(topic, copies, self.rules.clone(), was_plain));
                 continue;
             };
             if let Some((side, call)) = sync.poll_call(copies) {
                 let name = || sync.topic().downstream.clone();
-                self.memory.joined = sync.joined().map(|group| (name(), group.to_owned()));
+                self.memory.joined = sync.joined().map(|group| (name(), group));
                 self.must_leave = false;
                 return Next::Call(side, call);
             }
@@ -137,8 +138,11 @@ impl Pass {
 
     fn end_topic(&mut self) {
         let Some(sync) = self.current.take() else { return };
-        self.memory.settled.insert(sync.topic().clone(), sync.settled);
+        self.memory.plain.extend(sync.is_plain().then(|| sync.topic().clone()));
         self.report.groups.extend(sync.report.groups);
+        self.report.orphans.extend(sync.report.orphans);
+        self.report.has_shorter_copy |= sync.report.has_shorter_copy;
+        self.report.wider.extend(sync.report.wider);
         self.report.problems.extend(sync.report.problems);
     }
 

@@ -7,49 +7,96 @@ use crate::batch::TopicName;
 use crate::control::provision::Side;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Consumer;
 use crate::shard::event::{Failure, RequestError};
 use crate::status::offsets::OffsetCounts;
+use crate::status::readiness::{Readiness, kind, list};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
     pub groups: Vec<GroupReport>,
+    /// The idle groups that only the destination has, with their offsets as `ahead`.
+    pub orphans: Vec<GroupReport>,
+    pub wider: Vec<WiderCopy>,
+    /// Some copy holds fewer messages than upstream does below the position.
+    pub has_shorter_copy: bool,
     /// Why groups are missing from the report: a cluster or a topic could not be read.
     pub problems: Vec<String>,
 }
 
-/// One consumer group of one topic. In a dry run it says what would be done.
+/// A copy with more partitions than its upstream topic.
+#[derive(Clone, Debug)]
+pub(crate) struct WiderCopy {
+    pub topic: TopicName,
+    /// Upstream's and the destination's.
+    pub counts: (u32, u32),
+    /// A consumer has messages left to read.
+    pub has_unread: bool,
+}
+
+/// One group or standalone consumer of one topic. In a dry run it says what would be done.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupReport {
     /// The upstream topic.
     pub topic: TopicName,
-    pub group: String,
+    pub consumer: Consumer,
     pub outcome: Outcome,
     /// The destination did not have the group.
     pub is_new: bool,
+    /// It has members upstream.
+    pub is_in_use: bool,
     pub moves: Vec<Move>,
+    /// The moves back to upstream's position that were not made.
+    pub ahead: Vec<Move>,
+    /// The least number of its unread upstream messages that the destination does not hold.
+    pub unread_missing: u64,
 }
 
 /// From the best to the worst.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Outcome {
-    /// The group continues at the destination where it is upstream, or is further there already.
+    /// The group continues at the destination where it is upstream, or may be further there.
     Synced,
     /// The group has read messages upstream that are not copied yet. A later pass finishes it.
     Behind,
-    /// The group is further upstream, and was left alone: it has members at the destination.
+    /// The group must be moved, and was left alone: it has members at the destination.
     Active,
+    /// The group is further at the destination, so it would skip messages.
+    Ahead,
     Failed(String),
 }
 
-/// An offset that was advanced at the destination.
+/// An offset that was changed at the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Move {
     pub partition: u32,
     pub from: Option<u64>,
-    pub to: u64,
+    pub to: Option<u64>,
 }
 
 impl GroupReport {
+    pub(super) fn new(topic: TopicName, consumer: Consumer) -> GroupReport {
+        let (is_new, is_in_use, moves, ahead, unread_missing) = Default::default();
+        let outcome = Outcome::Synced;
+        GroupReport { topic, consumer, outcome, is_new, is_in_use, moves, ahead, unread_missing }
+    }
+
+    /// The consumer and its topic, escaped.
+    pub fn name(&self) -> String {
+        format!("{} of {}", self.consumer, self.topic.to_string().escape_debug())
+    }
+
+    fn ahead_text(&self) -> String {
+        let each = self.ahead.iter().map(|Move { partition, from, to }| {
+            format!("partition {partition} is at {} instead of {}", place(*from), place(*to))
+        });
+        format!(
+            "{} is ahead at the destination ({})",
+            self.name(),
+            list(&each.collect::<Vec<_>>(), ", ")
+        )
+    }
+
     /// Keeps the worse outcome.
     pub(super) fn note(&mut self, outcome: Outcome) {
         self.outcome = outcome.max(self.outcome.clone());
@@ -70,28 +117,96 @@ impl Report {
                 Outcome::Synced => &mut counts.synced,
                 Outcome::Behind => &mut counts.behind,
                 Outcome::Active => &mut counts.active,
+                Outcome::Ahead => &mut counts.ahead,
                 Outcome::Failed(_) => &mut counts.failed,
             } += 1;
         }
         counts
     }
+
+    /// What keeps consumers from continuing at the destination where they are upstream.
+    pub fn readiness(&self) -> Readiness {
+        let mut report = Readiness::default();
+        let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
+        // An active group counts, because its member may be a daemon's and no later run syncs it.
+        let active =
+            with(Outcome::Active).map(|it| format!("{it}; stop its members there, or wait"));
+        let failures: Vec<String> = self.failures().chain(active).collect();
+        if !failures.is_empty() {
+            report.obstacle(
+                kind::OFFSETS,
+                format!("offsets are not synced ({})", list(&failures, "; ")),
+            );
+        }
+        let behind: Vec<String> = with(Outcome::Behind).map(GroupReport::name).collect();
+        if !behind.is_empty() {
+            let names = list(&behind, ", ");
+            report.warn(
+                kind::GROUPS_BEHIND,
+                format!("not synced until the copy catches up: {names}"),
+            );
+        }
+        for group in &self.groups {
+            if group.outcome == Outcome::Ahead {
+                let fix = "`tidegate cutover --rewind-groups` sets it to upstream's position, and \
+                           `--keep-group NAME` accepts it";
+                let seen = group.ahead_text();
+                report
+                    .obstacle(kind::GROUP_AHEAD, format!("{seen}, and would skip messages: {fix}"));
+            } else if !group.ahead.is_empty() {
+                report.warn(kind::GROUP_AHEAD, group.ahead_text());
+            }
+            if let count @ 1.. = group.unread_missing {
+                let detail = format!(
+                    "{} has unread upstream messages (at least {count}) that the destination does \
+                     not hold, because of its retention or of initial_offset: let it read them \
+                     upstream",
+                    group.name()
+                );
+                report.obstacle(kind::UNREAD_MISSING, detail);
+            }
+        }
+        for orphan in &self.orphans {
+            let detail = format!(
+                "{} does not exist upstream, and its offsets hold back the destination's \
+                 retention: delete it there unless it is still needed",
+                orphan.name()
+            );
+            report.warn(kind::GROUP_ONLY_AT_DESTINATION, detail);
+        }
+        for WiderCopy { topic, counts: (up, down), has_unread } in &self.wider {
+            let detail = format!(
+                "the partition count of {} differs, with {down} partitions at the destination and \
+                 {up} upstream, so a key's new messages can overtake its unread ones: let the \
+                 consumers read to the end upstream, or delete the extra partitions",
+                topic.to_string().escape_debug()
+            );
+            report.add(*has_unread, kind::PARTITION_COUNT, detail);
+        }
+        report
+    }
+}
+
+fn place(offset: Option<u64>) -> String {
+    offset.map_or("the start".to_owned(), |offset| offset.to_string())
 }
 
 impl fmt::Display for GroupReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "group {:?} of {}: ", self.group, self.topic.to_string().escape_debug())?;
+        write!(f, "{}: ", self.name())?;
         f.write_str(match &self.outcome {
             Outcome::Synced => "synced",
             Outcome::Behind => "behind, because the copy is",
             Outcome::Active => "active at the destination",
+            Outcome::Ahead => "ahead at the destination",
             Outcome::Failed(why) => why,
         })?;
         if self.is_new {
             f.write_str("; new at the destination")?;
         }
         self.moves.iter().try_for_each(|Move { partition, from, to }| match from {
-            Some(from) => write!(f, "; partition {partition} from {from} to {to}"),
-            None => write!(f, "; partition {partition} to {to}"),
+            Some(from) => write!(f, "; partition {partition} from {from} to {}", place(*to)),
+            None => write!(f, "; partition {partition} to {}", place(*to)),
         })
     }
 }

@@ -1,19 +1,22 @@
 //! Repeats a [`Pass`] in the daemon, and keeps what status shows of it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::copies::Copies;
 use super::pass::{Memory, Pass};
-use super::{Ending, Next};
+use super::{Ending, Next, Rules};
 use crate::status::offsets::OffsetFigures;
+use crate::status::readiness::{Checked, Concern};
 use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
-/// Every so many rounds all groups are compared again, because the destination may have lost one.
-const FULL_ROUND: u64 = 30;
+/// Every so many rounds the destination is asked about the topics without consumers too.
+const FULL_ROUND: u64 = 6;
 
 pub(crate) struct Rounds {
     interval: Duration,
+    rules: Arc<Rules>,
     due_at: Millis,
     pass: Option<Pass>,
     /// The current pass was stopped, so its report is partial.
@@ -21,13 +24,26 @@ pub(crate) struct Rounds {
     memory: Memory,
     figures: OffsetFigures,
     condition: Option<Condition>,
+    checked: Checked,
+    /// The entries of the readiness report that are still to be logged.
+    news: Vec<Concern>,
 }
 
 impl Rounds {
     /// A round begins `interval` after the end of the one before it.
-    pub fn new(interval: Duration) -> Rounds {
-        let (due_at, pass, is_cut, memory, figures, condition) = Default::default();
-        Rounds { interval, due_at, pass, is_cut, memory, figures, condition }
+    pub fn new(interval: Duration, rules: Rules) -> Rounds {
+        let (due_at, pass, is_cut, memory, figures, condition, checked, news) = Default::default();
+        let rules = Arc::new(rules);
+        Rounds { interval, rules, due_at, pass, is_cut, memory, figures, condition, checked, news }
+    }
+
+    /// The part of the readiness report that concerns consumers and partitions.
+    pub fn checked(&self) -> &Checked {
+        &self.checked
+    }
+
+    pub fn take_news(&mut self) -> Vec<Concern> {
+        std::mem::take(&mut self.news)
     }
 
     pub fn figures(&self) -> OffsetFigures {
@@ -44,9 +60,10 @@ impl Rounds {
         if self.pass.is_none() && !rests && now.mono >= self.due_at && !copies.is_empty() {
             let mut memory = std::mem::take(&mut self.memory);
             if self.figures.rounds.is_multiple_of(FULL_ROUND) {
-                memory.settled.clear();
+                memory.plain.clear();
             }
-            (self.pass, self.is_cut) = (Some(Pass::after(memory, copies, false)), false);
+            (self.pass, self.is_cut) =
+                (Some(Pass::after(memory, copies, self.rules.clone())), false);
         }
         if let Some(pass) = &mut self.pass {
             if rests {
@@ -80,9 +97,9 @@ impl Rounds {
             return;
         }
         self.figures.groups = report.counts();
-        if report.problems.is_empty() {
-            self.figures.completed_at = Some(now.wall.0);
-        }
+        let completed_at = report.problems.is_empty().then_some(now.wall.0);
+        self.figures.completed_at = completed_at.or(self.figures.completed_at);
+        self.news = self.checked.update(report.readiness(), completed_at);
         let mut failures = report.failures();
         let detail = failures.next().map(|first| match failures.count() {
             0 => first,

@@ -4,14 +4,15 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Copies, Ending, Next, Pass, Report, Rounds};
+use super::{Copies, Ending, Next, Pass, Report, Rounds, Rules};
 use crate::batch::SourceKey;
-use crate::config::TopicPlan;
+use crate::config::{MirrorOptions, TopicPlan};
 use crate::control::provision::Side;
-use crate::control::{Control, provisioning};
+use crate::control::{Control, provisioning, readiness};
 use crate::iggy_wire::management::Call;
 use crate::shard::driver::link::Link;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::status::readiness::Checked;
 
 /// How often a task without work looks whether it has some.
 const IDLE_CHECK: Duration = Duration::from_millis(100);
@@ -25,9 +26,15 @@ pub(in crate::control) struct OffsetSync {
 }
 
 impl OffsetSync {
-    pub fn new(interval: Duration) -> OffsetSync {
-        let rounds = RefCell::new(Rounds::new(interval));
-        OffsetSync { copies: RefCell::default(), rounds, needs_logout: Cell::new(false) }
+    /// `None` if the mirror does not sync offsets.
+    pub fn new(options: &MirrorOptions) -> Option<OffsetSync> {
+        let rules = Rules::default().with_standalone(&options.standalone_consumers);
+        let rounds = RefCell::new(Rounds::new(options.sync_consumer_offsets?, rules));
+        Some(OffsetSync { copies: RefCell::default(), rounds, needs_logout: Cell::new(false) })
+    }
+
+    pub fn checked(&self) -> Checked {
+        self.rounds.borrow().checked().clone()
     }
 
     /// Takes the source's offset maps from a shard's report, and adds its figures.
@@ -58,6 +65,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provisionin
         let (now, is_ending) = (control.clock.now(), source.ending.is_set());
         let rests = is_ending || source.is_paused();
         let next = sync.rounds.borrow_mut().poll_next(now, &sync.copies.borrow(), rests);
+        readiness::task::log(&source.plan.key, sync.rounds.borrow_mut().take_news());
         match next {
             Next::Call(side, call) => {
                 let sent = send(side, &call, &mut upstream, &mut destination);
@@ -83,9 +91,9 @@ pub(crate) async fn sync_once(
     upstream: &mut Link,
     destination: &mut Link,
     copies: &Copies,
-    is_dry: bool,
+    rules: Rules,
 ) -> Report {
-    let mut pass = Pass::new(copies, is_dry);
+    let mut pass = Pass::new(copies, rules);
     loop {
         match pass.poll_next(copies) {
             Next::Call(side, call) => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::copies::{Copied, Translated};
+use super::report::Outcome;
 use super::*;
 use crate::batch::{MAX_PIECES, OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
@@ -73,6 +74,14 @@ fn messages_below_a_new_rebuilt_or_shortened_map_are_never_skipped() {
     assert_eq!(copied(map, 9_999).translate(Some(2)), Translated::Unmapped(10));
 }
 
+#[test]
+fn the_offsets_left_to_read_include_those_before_the_copy_and_no_gap() {
+    let mut map = OffsetMap::starting(10, 0);
+    map.push(50, 10);
+    let copied = copied(map, 60);
+    assert_eq!([0, 15, 30, 55, 99].map(|next| copied.offsets_from(next)), [30, 15, 10, 5, 0]);
+}
+
 #[derive(Default)]
 struct Group {
     offset: Option<u64>,
@@ -109,12 +118,13 @@ impl Servers {
         let info = |(name, it): (&String, &Group)| GroupInfo {
             name: name.clone(),
             members: it.consumers + u32::from(it.is_joined),
+            may_be_external: false,
         };
         match call {
             Call::Groups { .. } => {
                 return Ok(Answer::Groups(self.groups[side as usize].iter().map(info).collect()));
             }
-            Call::GroupOffset { .. } => return Ok(Answer::Offset(self.g(side).offset)),
+            Call::Offset { .. } => return Ok(Answer::Offset(self.g(side).offset)),
             Call::Plain(Request::Topic { .. }) => {
                 let created_at = 1 + u64::from(self.is_replaced[side as usize]);
                 return Ok(Answer::Plain(Reply::Topic(Some(topic_info(created_at)))));
@@ -122,8 +132,8 @@ impl Servers {
             Call::CreateGroup { .. } => _ = self.g(side),
             Call::JoinGroup { .. } => self.g(side).is_joined = true,
             Call::LeaveGroup { .. } => self.g(side).is_joined = false,
-            Call::StoreGroupOffset { .. } if !self.g(side).is_joined => return refused(5009),
-            Call::StoreGroupOffset { offset, .. } => self.g(side).offset = Some(offset),
+            Call::StoreOffset { .. } if !self.g(side).is_joined => return refused(5009),
+            Call::StoreOffset { offset, .. } => self.g(side).offset = offset,
             other => panic!("{other:?}"),
         }
         Ok(Answer::Done)
@@ -136,7 +146,7 @@ impl Servers {
         mut before: impl FnMut(&mut Servers, &Call) -> Option<Ending>,
     ) -> Report {
         let copies = copies(1, 10);
-        let mut pass = Pass::new(&copies, is_dry);
+        let mut pass = Pass::new(&copies, Rules { is_dry, ..Rules::default() });
         loop {
             match pass.poll_next(&copies) {
                 Next::Call(side, call) => {
@@ -190,7 +200,7 @@ fn copies(topics: usize, position: u64) -> Copies {
 }
 
 fn rounds() -> Rounds {
-    Rounds::new(Duration::from_secs(1))
+    Rounds::new(Duration::from_secs(1), Rules::default())
 }
 
 #[test]
@@ -223,7 +233,7 @@ fn a_consumer_that_comes_at_any_moment_before_the_store_is_left_alone() {
                 None
             });
             let there = servers.g(Side::Downstream);
-            let expected = if stays { (11, Outcome::Active) } else { (17, Outcome::Synced) };
+            let expected = if stays { (11, Outcome::Active) } else { (17, Outcome::Ahead) };
             assert_eq!((there.offset.unwrap(), report.groups[0].outcome.clone()), expected);
             assert!(!there.is_joined, "at call {moment}");
         }
@@ -278,14 +288,26 @@ fn an_offset_ahead_of_the_copy_is_capped_and_finished_later() {
 }
 
 #[test]
-fn unchanged_groups_cost_no_call_to_the_destination_until_a_full_round() {
-    let (mut servers, mut rounds, many) = (Servers::new(), rounds(), copies(1_000, 10));
+fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
+    let (mut servers, mut rounds, many) = (Servers::default(), rounds(), copies(100, 10));
     (0..2).for_each(|_| servers.round(&mut rounds, &many, usize::MAX));
-    assert_eq!((servers.calls.len(), rounds.figures().groups.synced), (2_000, 1_000));
-    assert!(servers.calls.iter().all(|(side, _)| *side == Side::Upstream));
-    servers.groups[1].clear();
-    (0..30).for_each(|_| servers.round(&mut rounds, &copies(1, 10), usize::MAX));
-    assert_eq!(servers.g(Side::Downstream).offset, Some(14));
+    assert!(servers.calls.len() == 100 && servers.calls.iter().all(|it| it.0 == Side::Upstream));
+    servers.g(Side::Downstream).offset = Some(12);
+    (0..6).for_each(|_| servers.round(&mut rounds, &copies(1, 10), usize::MAX));
+    assert_eq!(rounds.checked().report().warnings[0].kind, "group_only_at_destination");
+    assert_eq!(servers.g(Side::Downstream).offset, Some(12));
+}
+
+#[test]
+fn a_group_is_ahead_only_of_an_exact_position_and_the_daemon_never_rewinds_it() {
+    for (upstream, position, ahead) in [(Some(4), 10, 1), (None, 10, 1), (Some(9), 5, 0)] {
+        let (mut servers, mut rounds) = (Servers::new(), rounds());
+        servers.g(Side::Upstream).offset = upstream;
+        servers.g(Side::Downstream).offset = Some(17);
+        servers.round(&mut rounds, &copies(1, position), usize::MAX);
+        assert_eq!((rounds.figures().groups.ahead, rounds.figures().groups.synced), (ahead, 0));
+        assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
+    }
 }
 
 #[test]
@@ -298,7 +320,7 @@ fn nothing_is_written_for_a_replaced_topic_or_under_an_old_epoch() {
         assert!(servers.groups[1].is_empty());
     }
     let (mut servers, mut copies) = (Servers::new(), copies(1, 10));
-    let mut pass = Pass::new(&copies, false);
+    let mut pass = Pass::new(&copies, Rules::default());
     while let Next::Call(side, call) = pass.poll_next(&copies) {
         let refilled = Copied { epoch: 1, ..copied(OffsetMap::starting(3, 0), 10) };
         copies.set(plan(0), 0, Some(refilled));
@@ -312,7 +334,7 @@ fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
     for (refusals, offset) in [(3, Some(14)), (u32::MAX, None)] {
         let (mut servers, mut left) = (Servers::new(), refusals);
         let report = servers.pass(false, |_, call| {
-            let is_refused = matches!(call, Call::StoreGroupOffset { .. }) && left > 0;
+            let is_refused = matches!(call, Call::StoreOffset { .. }) && left > 0;
             left -= u32::from(is_refused);
             is_refused.then(|| refused([57, 58, 5009][left as usize % 3]))
         });

@@ -285,6 +285,10 @@ impl Provisioner {
         Some(held.map_or(listed_at, |held| held.min(listed_at)))
     }
 
+    pub(crate) fn has_empty_streams(&self) -> bool {
+        self.discovery.as_ref().is_some_and(Discovery::has_empty_streams)
+    }
+
     /// What the control file holds. It must be saved before the next request to the destination.
     pub(crate) fn records(&mut self) -> &mut Records {
         &mut self.rounds.records

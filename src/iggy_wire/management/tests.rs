@@ -22,8 +22,8 @@ fn body_of(call: &Call) -> Bytes {
 
 #[test]
 fn requests_have_the_layout_of_the_protocol_crate() {
-    let (stream, topic, group) = ("s".into(), "t".into(), "g".into());
-    let store = Call::StoreGroupOffset { stream, topic, group, partition: 7, offset: 1 << 40 };
+    let (stream, topic, consumer) = ("s".into(), "t".into(), Consumer::Group("g".into()));
+    let store = Call::StoreOffset { stream, topic, consumer, partition: 7, offset: Some(1 << 40) };
     let seen = StoreConsumerOffsetRequest::decode_from(&body_of(&store)).unwrap();
     assert_eq!((seen.consumer.kind, seen.consumer.id.as_str()), (KIND_CONSUMER_GROUP, Some("g")));
     assert_eq!((seen.partition_id, seen.offset), (Some(7), 1 << 40));
@@ -38,7 +38,11 @@ fn requests_have_the_layout_of_the_protocol_crate() {
 fn random_replies_decode_to_what_was_encoded_and_damage_causes_no_panic() {
     let mut rng = fastrand::Rng::with_seed(1);
     for _ in 0..300 {
-        let info = |_| GroupInfo { name: "é".repeat(rng.usize(1..128)), members: rng.u32(..) };
+        let info = |_| GroupInfo {
+            name: "é".repeat(rng.usize(1..128)),
+            members: rng.u32(..),
+            may_be_external: false,
+        };
         let infos: Vec<_> = (0..3).map(info).collect();
         let row = |info: &GroupInfo| ConsumerGroupResponse {
             id: 1,

@@ -17,10 +17,8 @@ use iggy_binary_protocol::{
     KIND_CONSUMER_GROUP, WireConsumer, WireDecode, WireIdentifier, WirePollingStrategy,
 };
 
+pub(super) use crate::iggy_wire::management::KIND_EXTERNAL_GROUP;
 use crate::loopback::frame::Header;
-
-/// The consumer kind of a group that is managed outside Iggy.
-pub(super) const KIND_EXTERNAL_GROUP: u8 = 3;
 
 const SECOND: u64 = 1_000_000;
 const MAX_WAIT: u64 = 600 * SECOND;

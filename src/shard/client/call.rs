@@ -69,8 +69,8 @@ impl Call {
                 Request::Poll { stream, topic, partition: id, .. }
                 | Request::Send { stream, topic, to: SendTo::Partition(id), .. },
             )
-            | Asked::GroupOffset { stream, topic, partition: id, .. }
-            | Asked::StoreGroupOffset { stream, topic, partition: id, .. }
+            | Asked::Offset { stream, topic, partition: id, .. }
+            | Asked::StoreOffset { stream, topic, partition: id, .. }
             | Asked::FirstSince { stream, topic, partition: id, .. } => Some((stream, topic, *id)),
             Asked::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
                 Some((stream, topic, 0))

@@ -27,7 +27,7 @@ use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError
 /// The reply limit of `ask`. A topic with a thousand partitions and every option takes a tenth of
 /// it.
 const REPLY_LIMIT: u32 = 1 << 20;
-/// The reply limit of a poll for one message, which may be as large as a request.
+/// The reply limit of a poll for one message, which may be as large as a request, and of a list.
 const MESSAGE_LIMIT: u32 = 65 << 20;
 const CONN: ConnId = ConnId(0);
 
@@ -98,8 +98,12 @@ impl Link {
 
     /// Like `ask`, for any call. Group memberships end with the connection, without notice.
     pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, RequestError> {
-        let limit =
-            if matches!(call, Call::FirstSince { .. }) { MESSAGE_LIMIT } else { REPLY_LIMIT };
+        let limit = match call {
+            Call::FirstSince { .. } | Call::StreamIds | Call::TopicIds { .. } | Call::Users => {
+                MESSAGE_LIMIT
+            }
+            _ => REPLY_LIMIT,
+        };
         let reply = self.send(call.clone(), limit).await;
         if matches!(reply, Err(RequestError::Failed(Failure::Refused(ServerError::NOT_ACCEPTED))))
             && let Some(stored) = self.store_at_primary(call).await
@@ -139,7 +143,7 @@ impl Link {
             self.connect().await?;
         }
         // Another connection would not be a member of the group.
-        let may_move = !matches!(call, Call::StoreGroupOffset { .. });
+        let may_move = !matches!(call, Call::StoreOffset { .. });
         let answer = self.exchange(call, limit).await;
         if let Err(RequestError::Failed(Failure::Refused(code))) = answer {
             let error = ServerError { code };

@@ -69,10 +69,12 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
     reaches(&rig, &mut down, ("ahead", 1), 5);
     down.leave(topic, "busy");
     reaches(&rig, &mut down, ("busy", 0), 45);
-    shown(&daemon, "groups_synced", 4);
+    eventually(limit(), "a group that is ahead", || {
+        when(shown(&daemon, "groups_ahead", 1)["groups_synced"] == 3)
+    });
     assert_eq!(down.offset(topic, "ahead", 0), Some(60));
     let (_, metrics) = daemon.get("/metrics").expect("metrics");
-    assert!(metrics.contains("consumer_groups{source=\"mirror\",state=\"synced\"} 4"), "{metrics}");
+    assert!(metrics.contains("consumer_groups{source=\"mirror\",state=\"ahead\"} 1"), "{metrics}");
     daemon.stop();
     let mut groups = down.list(topic);
     groups.retain(|(name, _)| !name.starts_with("tidegate.copy-of."));

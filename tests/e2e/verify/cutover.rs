@@ -97,10 +97,12 @@ fn a_group_that_a_member_keeps_from_its_offset_is_an_obstacle() {
     for group in ["held", "moved"] {
         down.join(&rig.topic, group);
     }
-    let text = rig.says(&CUTOVER, 4, &["refused: offsets are not synced", "held"]);
-    assert!(!text.contains("\"moved\"") && markers(&rig).is_empty(), "{text}");
+    let phrases = ["refused: offsets are not synced", "held", "refused: group \"moved\""];
+    rig.says(&CUTOVER, 4, &phrases);
+    assert!(markers(&rig).is_empty());
     down.leave(&rig.topic, "held");
-    rig.says(&CUTOVER, 0, &["2 of 2 consumer groups"]);
+    rig.says(&cutover(&["--rewind-groups"]), 4, &["moved", "stop its members there"]);
+    rig.says(&cutover(&["--keep-group", "moved"]), 0, &["2 of 2 consumer groups"]);
     assert_eq!(down.offset(&rig.topic, "held", 0), Some(4));
 }
 

@@ -3,6 +3,7 @@
 mod cutover;
 mod failback;
 mod group;
+mod readiness;
 mod recovery;
 mod rig;
 
@@ -37,6 +38,13 @@ fn a_copy_is_equal_and_what_was_not_compared_is_counted() {
     let topic = rig.topic.to_string();
     let phrases = ["partition 3: not compared: its copy has not begun", "7 not yet copied"];
     rig.says(&["verify", "--source", "mirror", "--topic", &topic], 0, &phrases);
+    rig.says(
+        &["verify"],
+        0,
+        &["the compared part is equal: 300", "holds 7 messages that were not"],
+    );
+    let report = rig.json(&["verify"], 0);
+    assert_eq!((&report["result"], &report["complete"]), (&json!("equal"), &json!(false)));
     let sample = &rig.json(&["verify", "--sample", "0.001%"], 0)["messages"];
     let [compared, left] = ["compared", "sampled_out"].map(|it| sample[it].as_u64().unwrap());
     assert!((96..200).contains(&compared) && compared + left == 300, "{sample}");

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::batch::TopicName;
+use crate::config::ConsumerId;
 use crate::config::selection::NamePattern;
 use crate::config::{BadRecordPolicy, Config, ConfigErrors, SystemSecrets};
 use crate::time::Timestamp;
@@ -91,6 +92,16 @@ fn policies_are_read_and_a_dead_letter_topic_goes_with_its_policy() {
     refuses(&format!("{ALL}\n{letters}"), "nothing goes there");
     refuses(&format!("{ALL}\ninitial_offset = \"2026-02-30T00:00:00Z\""), "RFC 3339");
     refuses(&format!("{ALL}\ninitial_offset = \"2026-02-03T00:00:00\""), "time zone");
+}
+
+#[test]
+fn standalone_consumers_are_names_or_ids() {
+    let with = |value: &str| format!("{ALL}\nstandalone_consumers = {value}");
+    let options = parse(&with("[\"7\", 7, 7]")).unwrap().mirror_options("m");
+    assert_eq!(options.standalone_consumers, [ConsumerId::Name("7".into()), ConsumerId::Number(7)]);
+    for value in ["\"mailer\"", "[\"\"]", "[-1]", "[4294967296]", "[true]"] {
+        refuses(&with(value), "names of 1 to 255 bytes");
+    }
 }
 
 proptest! {

@@ -201,7 +201,11 @@ fn manage(stored: &mut Stored, call: &Call) -> Result<Answer, Failure> {
             return Ok(Answer::Offset(first.map(|(offset, _)| offset)));
         }
         _ => {
-            let group = |name: &String| GroupInfo { name: name.clone(), members: 0 };
+            let group = |name: &String| GroupInfo {
+                name: name.clone(),
+                members: 0,
+                may_be_external: false,
+            };
             return Ok(Answer::Groups(stored.groups.iter().map(group).collect()));
         }
     }

@@ -1,7 +1,7 @@
 //! Calls about groups, offsets and options, against both releases.
 
 use super::rig::{LIMIT, Rig, TIMEOUT, create_topic};
-use crate::iggy_wire::management::{Answer, Call, GroupInfo};
+use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, TopicOption};
 use crate::loopback::ServerVersion;
 use crate::shard::event::{Failure, Ticket};
@@ -35,19 +35,23 @@ fn only_a_member_stores_an_offset_and_anybody_reads_it() {
     for mut rig in both() {
         (0..3).for_each(|_| drop(rig.send(2)));
         let store = |rig: &mut Rig, offset| {
-            let (stream, topic, group) = ("s".into(), "t".into(), "g".into());
-            call(rig, Call::StoreGroupOffset { stream, topic, group, partition: 2, offset })
+            let (stream, topic, consumer) = ("s".into(), "t".into(), Consumer::Group("g".into()));
+            call(
+                rig,
+                Call::StoreOffset { stream, topic, consumer, partition: 2, offset: Some(offset) },
+            )
         };
         assert!(matches!(call!(rig, CreateGroup { group: "g".into() }), Ok(Answer::Done)));
         assert!(matches!(store(&mut rig, 1), Err(Failure::Refused(5009))));
         call!(rig, JoinGroup { group: "g".into() }).unwrap();
-        let joined = [GroupInfo { name: "g".into(), members: 1 }];
-        assert!(matches!(call!(rig, Groups {}), Ok(Answer::Groups(all)) if all == joined));
+        let is_joined =
+            |all: &[GroupInfo]| matches!(all, [it] if it.name == "g" && it.members == 1);
+        assert!(matches!(call!(rig, Groups {}), Ok(Answer::Groups(all)) if is_joined(&all)));
         assert!(matches!(store(&mut rig, 3), Err(Failure::Refused(4100))));
         store(&mut rig, 1).unwrap();
         call!(rig, LeaveGroup { group: "g".into() }).unwrap();
         for (partition, stored) in [(1, None), (2, Some(1))] {
-            let read = call!(rig, GroupOffset { group: "g".into(), partition });
+            let read = call!(rig, Offset { consumer: Consumer::Group("g".into()), partition });
             assert!(matches!(read, Ok(Answer::Offset(seen)) if seen == stored), "{read:?}");
         }
         call!(rig, DeleteGroup { group: "g".into() }).unwrap();

@@ -1,0 +1,66 @@
+//! The names that a mirror gives its copies, by its configuration alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::batch::TopicName;
+use crate::config::TopicPlan;
+use crate::config::selection::{Include, Rename, Selection, TopicPattern};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Names {
+    /// The copy of each listed topic.
+    copies: BTreeMap<TopicName, TopicName>,
+    written: BTreeSet<TopicName>,
+    selection: Selection,
+}
+
+impl Names {
+    pub fn new(listed: &[TopicPlan], selection: &Selection) -> Names {
+        Names {
+            copies: listed.iter().map(|it| (it.upstream.clone(), it.downstream.clone())).collect(),
+            written: listed.iter().map(|it| it.downstream.clone()).collect(),
+            selection: selection.clone(),
+        }
+    }
+
+    pub(super) fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {
+        let listed = self.copies.get(upstream).cloned();
+        listed.or_else(|| Some(self.selection.matching(upstream)?.downstream))
+    }
+
+    /// Whether the mirror would write to a topic of this name.
+    pub(super) fn may_write(&self, downstream: &TopicName) -> bool {
+        self.written.contains(downstream) || self.selection.original_of(downstream).is_some()
+    }
+
+    /// The patterns that select every topic of their streams. Only `*` matches the empty name.
+    pub(super) fn whole_streams(&self) -> impl Iterator<Item = &Include> {
+        self.selection.patterns.iter().filter(|it| it.pattern.topic.matches(""))
+    }
+
+    fn stream_rename(&self, stream: &str) -> Option<&Rename> {
+        let excludes = |it: &TopicPattern| it.stream.matches(stream) && it.topic.matches("");
+        let entry = self.whole_streams().find(|it| it.pattern.stream.matches(stream))?;
+        (!self.selection.exclude.iter().any(excludes)).then_some(&entry.stream)
+    }
+
+    /// The copy of a stream that is selected as a whole.
+    pub(super) fn stream_copy_of(&self, stream: &str) -> Option<String> {
+        Some(self.stream_rename(stream)?.apply(stream))
+    }
+
+    /// The stream to create for the `empty` upstream stream, unless it is among those `there`.
+    ///
+    /// Streams carry no marks. So that mirrors in a circle do not add prefixes for ever, a name is
+    /// taken for a copy if it has been through this mirror, or ends with a name of the destination.
+    pub(super) fn missing_stream(&self, empty: &str, there: &BTreeSet<String>) -> Option<String> {
+        let is_returning = match self.stream_rename(empty)? {
+            Rename::Prefix(prefix) if !prefix.is_empty() => {
+                let mut endings = empty.char_indices().skip(1).map(|(at, _)| &empty[at..]);
+                empty.contains(prefix.as_str()) || endings.any(|it| there.contains(it))
+            }
+            _ => false,
+        };
+        self.stream_copy_of(empty).filter(|copy| !is_returning && !there.contains(copy))
+    }
+}

@@ -1,0 +1,196 @@
+//! Compares what one user may do in both clusters, and translates its upstream grants.
+
+use iggy_binary_protocol::WireStreamPermissions;
+
+use super::places::{At, Place, Places, StreamPlaces};
+use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
+use crate::status::readiness::{Readiness, kind, list};
+
+/// The rights at each level with the names of their flags, the wider ones first.
+const STREAM_RIGHTS: [(Right, &str); 6] = [
+    (Right::ManageStream, "manage_stream"),
+    (Right::ReadStream, "read_stream"),
+    (Right::CreateTopic, "manage_topics"),
+    (Right::ListTopics, "read_topics"),
+    (Right::Send, "send_messages"),
+    (Right::Poll, "poll_messages"),
+];
+const TOPIC_RIGHTS: [(Right, &str); 4] = [
+    (Right::ManageTopic, "manage_topic"),
+    (Right::ReadTopic, "read_topic"),
+    (Right::Send, "send_messages"),
+    (Right::Poll, "poll_messages"),
+];
+/// The first of [`GLOBAL_FLAGS`] allow more than the rights at any stream show.
+const ADMINISTRATIVE: usize = 5;
+
+/// The rights that a user has on one side only.
+#[derive(Default)]
+struct Surplus {
+    /// One entry for each place.
+    names: Vec<String>,
+    /// One of them lets it poll or send.
+    reaches_messages: bool,
+}
+
+impl Surplus {
+    fn add(&mut self, place: &Place, is_leaf: bool, has: impl Fn(Right) -> bool) {
+        let is_data = |right| matches!(right, Right::Poll | Right::Send);
+        let mut found = rights(place).iter().filter(|it| has(it.0) && (is_leaf || !is_data(it.0)));
+        if let Some((right, name)) = found.next_back() {
+            self.names.push(format!("{name} on {}", place.label.escape_debug()));
+            self.reaches_messages |= is_data(*right);
+        }
+    }
+}
+
+fn rights(place: &Place) -> &'static [(Right, &'static str)] {
+    if place.here.1.or(place.upstream.1).is_some() { &TOPIC_RIGHTS } else { &STREAM_RIGHTS }
+}
+
+fn allows(grants: &Grants, right: Right, (stream, topic): At) -> bool {
+    grants.allows(right, stream, topic)
+}
+
+/// Whether a grant on a stream or topic lets the user poll a copy.
+pub(super) fn reads_copies(places: &Places, grants: &Grants) -> bool {
+    !allows(grants, Right::Poll, (None, None))
+        && places.all().any(|it| it.is_copy && allows(grants, Right::Poll, it.here))
+}
+
+/// One user that both clusters have.
+pub(super) struct User<'a> {
+    pub name: &'a str,
+    pub places: &'a Places,
+    pub upstream: &'a Grants,
+}
+
+impl User<'_> {
+    /// Reports how the grants `here` differ from upstream's. With `is_synced`, the grants on the
+    /// copies that do not exist yet will follow.
+    pub fn compare(&self, here: &Grants, is_synced: bool, report: &mut Readiness) {
+        let (mut more, mut less) = <(Surplus, Surplus)>::default();
+        let flags = self.upstream.global_flags().into_iter().zip(here.global_flags());
+        for ((up, down), name) in flags.zip(GLOBAL_FLAGS).take(ADMINISTRATIVE) {
+            let side = if down { &mut more } else { &mut less };
+            side.names.extend((up != down).then(|| format!("the global {name}")));
+        }
+        let existing = self.places.streams.values().flat_map(|stream| {
+            stream.all().map(|it| (it, it.here.1.is_some() || stream.topic_ids.is_empty()))
+        });
+        for (place, is_leaf) in existing {
+            more.add(place, is_leaf, |right| self.exceeds(here, right, place));
+            less.add(place, is_leaf, |right| self.lacks(here, right, place));
+        }
+        for place in self.places.pending.iter().filter(|_| !is_synced) {
+            less.add(place, true, |right| self.lacks(here, right, place));
+        }
+        // A grant on an unused id will reach whatever is created next.
+        let is_misnumbered = less.reaches_messages && self.has_unused_ids(here);
+        let mut seen = Vec::new();
+        if !more.names.is_empty() {
+            let names = list(&more.names, ", ");
+            seen.push(format!("has {names} at the destination and not upstream"));
+        }
+        if !less.names.is_empty() {
+            seen.push(format!("lacks {} at the destination", list(&less.names, ", ")));
+        }
+        if seen.is_empty() {
+            return;
+        }
+        seen.extend(is_misnumbered.then(|| "has grants on ids that are not in use there".into()));
+        let fix = match is_synced {
+            true => "sync_permissions does not cover that, so correct it there",
+            false => "grants go by id, so correct them there or set sync_permissions = true",
+        };
+        let is_obstacle = (more.reaches_messages || is_misnumbered) && self.is_moving(here);
+        let detail = format!("user {:?} {}: {fix}", self.name, seen.join(", and "));
+        report.add(is_obstacle, kind::PERMISSIONS, detail);
+    }
+
+    fn exceeds(&self, here: &Grants, right: Right, place: &Place) -> bool {
+        allows(here, right, place.here) && !allows(self.upstream, right, place.upstream)
+    }
+
+    fn lacks(&self, here: &Grants, right: Right, place: &Place) -> bool {
+        place.is_copy
+            && allows(self.upstream, right, place.upstream)
+            && !allows(here, right, place.here)
+    }
+
+    /// Whether the user can use a topic whose clients move, on either side.
+    fn is_moving(&self, here: &Grants) -> bool {
+        self.places.all().filter(|it| it.is_moving).any(|place| {
+            let has =
+                |it| allows(here, it, place.here) || allows(self.upstream, it, place.upstream);
+            has(Right::Poll) || has(Right::Send)
+        })
+    }
+
+    fn has_unused_ids(&self, here: &Grants) -> bool {
+        here.entries().iter().any(|entry| {
+            self.places.streams.get(&entry.stream_id).is_none_or(|stream| {
+                entry.topics.iter().any(|it| !stream.topic_ids.contains(&it.topic_id))
+            })
+        })
+    }
+
+    /// The grants that give the user upstream's rights on the copies.
+    ///
+    /// A global or stream-wide grant is added only where it reaches nothing but copies. Elsewhere
+    /// narrower grants take its place.
+    pub fn translate(&self, here: &Grants) -> Grants {
+        let (up, down) = (self.upstream.global_flags(), here.global_flags());
+        let is_pure = self.places.is_pure();
+        let mut wanted = Grants::global(std::array::from_fn(|at| up[at] && (is_pure || down[at])));
+        for (id, stream) in &self.places.streams {
+            if stream.all().any(|it| it.is_copy) {
+                self.translate_stream((*id, stream), here, &mut wanted);
+            } else if let Some(entry) = here.entries().iter().find(|it| it.stream_id == *id)
+                && !self.is_misnumbered(entry, stream)
+            {
+                wanted.push(entry.clone());
+            }
+        }
+        wanted.normalized()
+    }
+
+    fn translate_stream(
+        &self,
+        (id, stream): (u32, &StreamPlaces),
+        here: &Grants,
+        wanted: &mut Grants,
+    ) {
+        for place in stream.all() {
+            let is_covered = place.is_copy && (place.here.1.is_some() || stream.is_pure);
+            for &(right, _) in rights(place) {
+                let is_due = match is_covered {
+                    true => {
+                        self.upstream.names(right, place.upstream)
+                            || !allows(wanted, right, place.here)
+                    }
+                    false => here.names(right, place.here),
+                };
+                if is_due && allows(self.upstream, right, place.upstream) {
+                    wanted.grant(right, id, place.here.1);
+                }
+            }
+        }
+        let is_others = |topic: &&u32| stream.topics.iter().all(|it| it.here.1 != Some(**topic));
+        if stream.topics.len() < stream.topic_ids.len() {
+            for topic in stream.topic_ids.iter().filter(is_others).map(|it| Some(*it)) {
+                let kept = TOPIC_RIGHTS.iter().filter(|it| here.names(it.0, (Some(id), topic)));
+                kept.for_each(|(right, _)| wanted.grant(*right, id, topic));
+            }
+        }
+    }
+
+    /// Whether a grant on a stream that is no copy was taken from upstream with its number. Any
+    /// other grant there is the destination's own business.
+    fn is_misnumbered(&self, entry: &WireStreamPermissions, stream: &StreamPlaces) -> bool {
+        let mut alone = Grants(None);
+        alone.push(entry.clone());
+        let exceeds = |place| rights(place).iter().any(|it| self.exceeds(&alone, it.0, place));
+        self.upstream.entries().contains(entry) && stream.all().any(exceeds)
+    }
+}

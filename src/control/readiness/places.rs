@@ -1,0 +1,123 @@
+//! Pairs the streams and topics of the destination with those of upstream. Grants name them by
+//! number, and each cluster has its own numbers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Names;
+use crate::batch::TopicName;
+
+/// The streams of one cluster by name, each with its id and the ids of its topics.
+pub(super) type Catalog = BTreeMap<String, (u32, BTreeMap<String, u32>)>;
+
+/// A stream and a topic in one cluster. Without an id, only wider grants apply.
+pub(super) type At = (Option<u32>, Option<u32>);
+
+/// A stream or a topic of the destination.
+#[derive(Debug)]
+pub(super) struct Place {
+    /// As in `topic shop/orders`.
+    pub label: String,
+    pub here: At,
+    /// What it is the copy of, or else what has its name upstream.
+    pub upstream: At,
+    pub is_copy: bool,
+    /// It is a topic whose clients move now.
+    pub is_moving: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct StreamPlaces {
+    /// `None` if it has copies from several streams, or belongs to another mirror.
+    pub stream: Option<Place>,
+    /// Without those that another mirror writes.
+    pub topics: Vec<Place>,
+    /// The ids of all its topics.
+    pub topic_ids: BTreeSet<u32>,
+    /// It holds nothing but the copy of one upstream stream.
+    pub is_pure: bool,
+}
+
+impl StreamPlaces {
+    pub fn all(&self) -> impl Iterator<Item = &Place> {
+        self.stream.iter().chain(&self.topics)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Places {
+    pub streams: BTreeMap<u32, StreamPlaces>,
+    /// The copies that are not created yet.
+    pub pending: Vec<Place>,
+}
+
+/// The mirror, and the others that write to its destination.
+pub(super) struct Mirrors<'a> {
+    pub own: &'a Names,
+    pub others: &'a [Names],
+    /// The upstream topics whose clients move, unless all do.
+    pub moving: Option<&'a BTreeSet<TopicName>>,
+}
+
+impl Places {
+    pub fn new(mirrors: &Mirrors<'_>, upstream: &Catalog, destination: &Catalog) -> Places {
+        let (mut originals, mut whole) = (BTreeMap::new(), BTreeMap::new());
+        for (stream, (stream_id, topics)) in upstream {
+            whole.extend(mirrors.own.stream_copy_of(stream).map(|copy| (copy, stream)));
+            for (topic, id) in topics {
+                let name = TopicName::new(stream, topic);
+                let is_moving = mirrors.moving.is_none_or(|it| it.contains(&name));
+                let original = ((Some(*stream_id), Some(*id)), is_moving);
+                originals.extend(mirrors.own.copy_of(&name).map(|copy| (copy, original)));
+            }
+        }
+        let mut streams = BTreeMap::new();
+        for (stream, (id, topics)) in destination {
+            let namesake = upstream.get(whole.get(stream).copied().unwrap_or(stream));
+            let is_others = |name: &TopicName| mirrors.others.iter().any(|it| it.may_write(name));
+            let mut places = Vec::new();
+            for (topic, topic_id) in topics {
+                let name = TopicName::new(stream, topic);
+                let original = originals.remove(&name);
+                if original.is_some() || !is_others(&name) {
+                    let named = namesake.map(|it| (Some(it.0), it.1.get(topic).copied()));
+                    let (upstream, is_moving) =
+                        original.unwrap_or((named.unwrap_or_default(), false));
+                    let (label, here) = (format!("topic {name}"), (Some(*id), Some(*topic_id)));
+                    let is_copy = original.is_some();
+                    places.push(Place { label, here, upstream, is_copy, is_moving });
+                }
+            }
+            let copies = || places.iter().filter(|it| it.is_copy);
+            let origins: BTreeSet<u32> = copies().filter_map(|it| it.upstream.0).collect();
+            let is_copy = !origins.is_empty() || whole.contains_key(stream);
+            let is_shared = places.len() < topics.len() || is_others(&TopicName::new(stream, ""));
+            let place = (origins.len() <= 1 && (is_copy || !is_shared)).then(|| Place {
+                label: format!("stream {stream}"),
+                here: (Some(*id), None),
+                upstream: (origins.first().copied().or(namesake.map(|it| it.0)), None),
+                is_copy,
+                is_moving: false,
+            });
+            let is_pure = is_copy && place.is_some() && copies().count() == topics.len();
+            let topic_ids = topics.values().copied().collect();
+            streams.insert(*id, StreamPlaces { stream: place, topics: places, topic_ids, is_pure });
+        }
+        let pending = originals.into_iter().map(|(name, (upstream, is_moving))| Place {
+            label: format!("topic {name}"),
+            here: (destination.get(&*name.stream).map(|it| it.0), None),
+            upstream,
+            is_copy: true,
+            is_moving,
+        });
+        Places { streams, pending: pending.collect() }
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Place> {
+        self.streams.values().flat_map(StreamPlaces::all).chain(&self.pending)
+    }
+
+    /// Whether a global grant reaches nothing but copies.
+    pub fn is_pure(&self) -> bool {
+        self.streams.values().all(|it| it.is_pure)
+    }
+}

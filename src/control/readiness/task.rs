@@ -1,0 +1,103 @@
+//! The daemon's task that repeats a [`Check`] for one mirror.
+//!
+//! Only a mirror that syncs offsets or permissions is taken for a standby and has a report. Any
+//! other one connects only to copy empty streams.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use super::{Check, Mode, Names};
+use crate::config::MirrorOptions;
+use crate::control::Control;
+use crate::control::provisioning::{REPLY_GRACE, Source};
+use crate::shard::driver::link::Link;
+use crate::status::readiness::{Checked, Concern, ReadinessStatus, kind};
+
+/// The least pause after a check, in multiples of its duration. A check reads every user and lists
+/// every stream.
+const PAUSE_FACTOR: u32 = 9;
+
+/// What the task shares with the rest of the control thread.
+#[derive(Default)]
+pub(in crate::control) struct ReadinessWatch {
+    checked: RefCell<Checked>,
+    /// The task has sessions to log out before the process ends.
+    pub needs_logout: Cell<bool>,
+}
+
+impl ReadinessWatch {
+    /// The whole report of a standby. `offsets` is the part of the offset sync, if there is one.
+    pub fn status(
+        &self,
+        options: &MirrorOptions,
+        offsets: Option<Checked>,
+    ) -> Option<ReadinessStatus> {
+        let own = Some(self.checked.borrow()).filter(|_| is_standby(options))?;
+        let mut report = offsets.as_ref().map(Checked::report).unwrap_or_default();
+        report.extend(own.report());
+        if offsets.is_none() {
+            let detail = "consumer groups are not compared: set sync_consumer_offsets = true";
+            report.warn(kind::OFFSETS_UNCHECKED, detail.to_owned());
+        }
+        Some(ReadinessStatus { checked_at: offsets.map_or(own.at, |it| it.at.min(own.at)), report })
+    }
+}
+
+fn is_standby(options: &MirrorOptions) -> bool {
+    options.sync_consumer_offsets.is_some() || options.sync_permissions
+}
+
+/// Logs new entries of the report, apart from those that are normal or have a finding of their own.
+pub(in crate::control) fn log(source: &str, new: Vec<Concern>) {
+    let quiet =
+        [kind::STANDALONE_CONSUMERS, kind::GROUPS_BEHIND, kind::OFFSETS, kind::CHECK_FAILED];
+    for Concern { kind, detail } in new.into_iter().filter(|it| !quiet.contains(&it.kind)) {
+        tracing::warn!(source, kind, "before a cutover: {detail}");
+    }
+}
+
+/// Runs checks until the source is ending.
+pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
+    let (plan, options, watch) = (&*source.plan, &*source.options, &source.readiness);
+    let mut up = Link::new(plan.from.clone(), control.resolver.clone());
+    let mut down = Link::new(plan.to.clone(), control.resolver.clone());
+    let is_allowed = || !source.is_paused() && !source.ending.is_set();
+    while !source.ending.is_set() {
+        let began = control.clock.now().mono;
+        if is_allowed() && (is_standby(options) || source.has_empty_streams()) {
+            let others = other_mirrors(&control, &source);
+            let mode = Mode::Apply(&is_allowed);
+            let check = Check { plan, options, others: &others, moving: None, mode };
+            let work = async {
+                if is_standby(options) {
+                    let (report, is_complete) = check.run(&mut up, &mut down).await;
+                    let at = is_complete.then(|| control.clock.now().wall.0);
+                    log(&plan.key, watch.checked.borrow_mut().update(report, at));
+                } else {
+                    check.copy_streams(&mut up, &mut down).await;
+                }
+            };
+            // The check may open a session before it returns.
+            watch.needs_logout.set(true);
+            source.ending.within(REPLY_GRACE, work).await;
+            watch.needs_logout.set(up.needs_logout() || down.needs_logout());
+        }
+        let pause = control.clock.now().mono.since(began) * PAUSE_FACTOR;
+        source.ending.wait(pause.clamp(plan.discovery_interval, longest_pause(&source))).await;
+    }
+    down.close().await;
+    up.close().await;
+    watch.needs_logout.set(false);
+}
+
+/// A check that waited for a silent cluster must not delay the next one for long.
+fn longest_pause(source: &Source) -> std::time::Duration {
+    source.plan.max_retry_interval.max(source.plan.discovery_interval)
+}
+
+fn other_mirrors(control: &Control, source: &Source) -> Vec<Names> {
+    let mirrors = control.mirrors.borrow();
+    let others = mirrors.iter().filter(|it| it.plan.key != source.plan.key);
+    let others = others.filter(|it| it.plan.to.key == source.plan.to.key);
+    others.map(|it| Names::new(&it.plan.topics, &it.options.selection)).collect()
+}

@@ -1,0 +1,148 @@
+//! Comparison and translation over small catalogs. `tests/e2e/verify/readiness.rs` has the I/O.
+
+use std::collections::BTreeSet;
+
+use super::Names;
+use super::permissions::User;
+use super::places::{Catalog, Mirrors, Places};
+use crate::batch::TopicName;
+use crate::config::TopicPlan;
+use crate::config::selection::{Include, NamePattern, Rename, Selection, TopicPattern};
+use crate::iggy_wire::grants::{Grants, Right};
+use crate::status::readiness::Readiness;
+
+/// Streams and topics are numbered in the order of their `stream/topic`.
+fn catalog<'a>(topics: impl IntoIterator<Item = &'a str>) -> Catalog {
+    let mut catalog = Catalog::new();
+    for (stream, topic) in topics.into_iter().filter_map(|it| it.split_once('/')) {
+        let id = u32::try_from(catalog.len()).unwrap();
+        let (_, topics) = catalog.entry(stream.to_owned()).or_insert((id, Default::default()));
+        topics.insert(topic.to_owned(), u32::try_from(topics.len()).unwrap());
+    }
+    catalog
+}
+
+fn pattern(stream: &str, prefix: &str) -> Names {
+    let [stream, topic] = [stream, "*"].map(|it| NamePattern::new(it).unwrap());
+    let pattern = TopicPattern { stream, topic };
+    let [stream, topic] = [prefix, ""].map(|it| Rename::Prefix(it.to_owned()));
+    let patterns = vec![Include { pattern, stream, topic }];
+    Names::new(&[], &Selection { patterns, ..Selection::default() })
+}
+
+fn places(own: &Names, others: &[Names], [up, down]: [&str; 2]) -> Places {
+    let mirrors = Mirrors { own, others, moving: None };
+    Places::new(&mirrors, &catalog(up.split(' ')), &catalog(down.split(' ')))
+}
+
+fn grants(all: &[(Right, u32, Option<u32>)]) -> Grants {
+    let mut grants = Grants(None);
+    all.iter().for_each(|&(right, stream, topic)| grants.grant(right, stream, topic));
+    grants.normalized()
+}
+
+fn compare(user: &User<'_>, here: &Grants) -> Readiness {
+    let mut report = Readiness::default();
+    user.compare(here, false, &mut report);
+    report
+}
+
+#[test]
+fn a_grant_that_was_copied_with_its_number_is_an_obstacle_and_is_translated() {
+    let upstream = &grants(&[(Right::ReadStream, 0, None)]);
+    for (down, seen, id) in [
+        ("audit/t shop/t", "poll_messages on topic audit/t", Some(1)),
+        ("local/t audit/t shop/t", "poll_messages on topic local/t", Some(2)),
+        ("", "ids that are not in use", None),
+    ] {
+        let places = &places(&pattern("*", ""), &[], ["shop/t audit/t", down]);
+        let user = User { name: "app", places, upstream };
+        let detail = compare(&user, upstream).obstacles.remove(0).detail;
+        assert!(detail.contains(seen) && detail.contains("topic shop/t"), "{detail}");
+        let wanted = Vec::from_iter(id.map(|id| (Right::ReadStream, id, None)));
+        assert_eq!(user.translate(upstream), grants(&wanted));
+    }
+}
+
+#[test]
+fn fewer_rights_are_a_warning_and_so_is_a_user_of_other_topics() {
+    let places = &places(&pattern("shop", ""), &[], ["shop/t other/t", "shop/t local/t"]);
+    for (id, here) in [(0, grants(&[])), (1, grants(&[(Right::Poll, 1, None)]))] {
+        let user = User { name: "app", places, upstream: &grants(&[(Right::Poll, id, None)]) };
+        let report = compare(&user, &here);
+        assert_eq!((report.obstacles.len(), report.warnings.len()), (0, 1), "{report:?}");
+    }
+}
+
+#[test]
+fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
+    let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
+    let translated = |own: &Names, down| {
+        let places = &places(own, &[], ["shop/t", down]);
+        User { name: "app", places, upstream: &everywhere }.translate(&grants(&[]))
+    };
+    assert_eq!(translated(&pattern("*", "e."), "e.shop/t"), everywhere);
+    assert_eq!(
+        translated(&pattern("*", "e."), "own/t e.shop/t"),
+        grants(&[(Right::Poll, 1, None)])
+    );
+    let (upstream, downstream) = (TopicName::new("shop", "t"), TopicName::new("all", "orders"));
+    let merged = Names::new(&[TopicPlan { upstream, downstream }], &Selection::default());
+    assert_eq!(translated(&merged, "all/own all/orders"), grants(&[(Right::Poll, 0, Some(1))]));
+}
+
+#[test]
+fn the_grants_on_another_mirrors_copies_and_on_local_streams_stay() {
+    let places = &places(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "n.a/t own/t e.a/t"]);
+    let user = User { name: "app", places, upstream: &grants(&[(Right::Poll, 0, None)]) };
+    let all = [0, 1, 2].map(|id| (Right::Poll, id, None));
+    assert_eq!(user.translate(&grants(&all[..2])), grants(&all));
+    assert_eq!(compare(&user, &grants(&[all[0], all[2]])), Readiness::default());
+}
+
+#[test]
+fn a_translation_gives_upstreams_rights_on_each_copy_and_no_new_right_elsewhere() {
+    use Right::*;
+    for seed in 0..2_000 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let [up, down] = [(); 2].map(|()| {
+            let mut all = ["a/x", "a/y", "b/x", "b/y", "c/x"];
+            rng.shuffle(&mut all);
+            all[rng.usize(..3)..].join(" ")
+        });
+        let [upstream, here] = [(); 2].map(|()| {
+            let mut all = Grants::global(std::array::from_fn(|_| rng.u8(..20) == 0));
+            for _ in 0..rng.usize(..5) {
+                let rights =
+                    [ManageStream, ReadStream, CreateTopic, ManageTopic, ReadTopic, Poll, Send];
+                let topic = rng.bool().then(|| rng.u32(..2));
+                all.grant(rights[rng.usize(..rights.len())], rng.u32(..3), topic);
+            }
+            all.normalized()
+        });
+        let places = &places(&pattern(["*", "a"][rng.usize(..2)], ""), &[], [&up, &down]);
+        let user = User { name: "app", places, upstream: &upstream };
+        let wanted = user.translate(&here);
+        assert_eq!(user.translate(&wanted), wanted, "seed {seed}");
+        for place in places.streams.values().flat_map(|it| &it.topics) {
+            for right in [ManageTopic, ReadTopic, Poll, Send] {
+                let [before, now] =
+                    [&here, &wanted].map(|it| it.allows(right, place.here.0, place.here.1));
+                let there = upstream.allows(right, place.upstream.0, place.upstream.1);
+                let is_right = if place.is_copy { now == there } else { before || !now };
+                assert!(is_right, "seed {seed}: {right:?} on {place:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_empty_stream_does_not_go_round_in_circles() {
+    let there = BTreeSet::from(["a".to_owned(), "e.b".to_owned()]);
+    let missing = |prefix, stream| pattern("*", prefix).missing_stream(stream, &there);
+    assert_eq!(
+        (missing("e.", "c"), missing("", "data")),
+        (Some("e.c".into()), Some("data".into()))
+    );
+    assert_eq!(["b", "w.a", "w.e.c"].map(|it| missing("e.", it)), [None, None, None]);
+}

@@ -1,0 +1,108 @@
+//! The replies about users, and the lists that give the ids in their grants a name.
+//!
+//! ```text
+//! users     { id:4 created_at:8 status:1 name:1+n options } to the end
+//! streams   { id:4 … name:1+n options } to the end
+//! topics    count:4 | { id:4 … name:1+n options }
+//! ```
+//! A row has one block of options on 0.9, and two on 0.10.
+
+use iggy_binary_protocol::WireDecode;
+use iggy_binary_protocol::responses::streams::GetStreamsResponse;
+use iggy_binary_protocol::responses::topics::GetTopicsResponse;
+
+use super::dialect::Dialect;
+use super::error::WireError;
+use super::grants::Grants;
+use super::layout::Reader;
+
+const ACTIVE: u8 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UserInfo {
+    pub id: u32,
+    pub name: String,
+    /// An inactive user cannot log in.
+    pub is_active: bool,
+}
+
+impl UserInfo {
+    /// The root user may do everything, and its permissions cannot be changed.
+    pub fn is_root(&self) -> bool {
+        self.id == 0
+    }
+}
+
+/// Streams or topics, each with its id.
+pub(crate) type Ids = Vec<(u32, String)>;
+
+pub(super) fn users(dialect: Dialect, body: &[u8]) -> Result<Vec<UserInfo>, WireError> {
+    let (mut rest, mut users) = (Reader::new(body), Vec::new());
+    while !rest.rest().is_empty() {
+        let id = rest.u32("user id")?;
+        rest.u64("user creation time")?;
+        let is_active = rest.u8("user status")? == ACTIVE;
+        users.push(UserInfo { id, is_active, name: name_and_options(dialect, &mut rest)? });
+    }
+    Ok(users)
+}
+
+/// The reply for a user that does not exist is empty.
+pub(super) fn grants(body: &[u8]) -> Result<Grants, WireError> {
+    let grants = if body.is_empty() { Some(Grants(None)) } else { Grants::decode(body) };
+    grants.ok_or_else(|| invalid("user", format!("{} bytes", body.len())))
+}
+
+pub(super) fn own_id(body: &[u8]) -> Result<u32, WireError> {
+    let mut rest = Reader::new(body);
+    rest.u32("client id")?;
+    rest.u32("user id")
+}
+
+pub(super) fn stream_ids(dialect: Dialect, body: &[u8]) -> Result<Ids, WireError> {
+    if dialect == Dialect::V010 {
+        return resources(body);
+    }
+    let list = GetStreamsResponse::decode_from(body);
+    let list = list.map_err(|why| invalid("stream list", why.to_string()))?;
+    Ok(list.streams.iter().map(|it| (it.id, it.name.to_string())).collect())
+}
+
+pub(super) fn topic_ids(dialect: Dialect, body: &[u8]) -> Result<Ids, WireError> {
+    if body.is_empty() {
+        return Ok(Ids::new());
+    }
+    if dialect == Dialect::V010 {
+        let mut rest = Reader::new(body);
+        rest.u32("topic count")?;
+        return resources(rest.rest());
+    }
+    let list = GetTopicsResponse::decode_from(body);
+    let list = list.map_err(|why| invalid("topic list", why.to_string()))?;
+    Ok(list.topics.iter().map(|it| (it.id, it.name.to_string())).collect())
+}
+
+/// On 0.10, streams and topics have the same row.
+fn resources(body: &[u8]) -> Result<Ids, WireError> {
+    let (mut rest, mut ids) = (Reader::new(body), Ids::new());
+    while !rest.rest().is_empty() {
+        let id = rest.u32("id")?;
+        rest.array::<28>("creation time and sizes")?;
+        ids.push((id, name_and_options(Dialect::V010, &mut rest)?));
+    }
+    Ok(ids)
+}
+
+fn name_and_options(dialect: Dialect, rest: &mut Reader<'_>) -> Result<String, WireError> {
+    let name = rest.short("name")?;
+    rest.long("options")?;
+    if dialect == Dialect::V010 {
+        rest.long("derived options")?;
+    }
+    let text = std::str::from_utf8(name).ok().filter(|text| !text.is_empty());
+    text.map(str::to_owned).ok_or_else(|| invalid("name", format!("\"{}\"", name.escape_ascii())))
+}
+
+fn invalid(what: &'static str, seen: String) -> WireError {
+    WireError::Invalid { what, seen, expected: "the layout of the protocol" }
+}

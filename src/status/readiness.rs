@@ -1,0 +1,162 @@
+//! Whether the clients of a mirror's upstream can move to its destination. `plan`, status and
+//! `cutover` show the same report.
+
+use serde::Serialize;
+
+/// The most names in one detail, and the most entries of one kind in status.
+const MOST_NAMED: usize = 20;
+
+/// The kinds of entries. Their names are part of the JSON output.
+pub(crate) mod kind {
+    pub const OFFSETS: &str = "offsets";
+    pub const OFFSETS_UNCHECKED: &str = "offsets_unchecked";
+    pub const GROUP_AHEAD: &str = "group_ahead";
+    pub const GROUPS_BEHIND: &str = "groups_behind";
+    pub const GROUP_ONLY_AT_DESTINATION: &str = "group_only_at_destination";
+    pub const UNREAD_MISSING: &str = "unread_missing";
+    pub const STANDALONE_CONSUMERS: &str = "standalone_consumers";
+    pub const PARTITION_COUNT: &str = "partition_count";
+    pub const PERMISSIONS: &str = "permissions";
+    pub const PERMISSIONS_UNCHECKED: &str = "permissions_unchecked";
+    pub const USERS_MISSING: &str = "users_missing";
+    pub const USERS_ONLY_AT_DESTINATION: &str = "users_only_at_destination";
+    pub const STREAMS_MISSING: &str = "streams_missing";
+    pub const CHECK_FAILED: &str = "check_failed";
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Concern {
+    pub kind: &'static str,
+    /// What was seen, and what to do. Figures that keep changing stand in parentheses.
+    pub detail: String,
+}
+
+impl Concern {
+    fn subject(&self) -> (&str, Option<&str>) {
+        (self.kind, self.detail.split(" (").next())
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Readiness {
+    /// What would make a client lose messages, skip them, or see the wrong ones.
+    pub obstacles: Vec<Concern>,
+    pub warnings: Vec<Concern>,
+}
+
+impl Readiness {
+    pub fn add(&mut self, is_obstacle: bool, kind: &'static str, detail: String) {
+        let list = if is_obstacle { &mut self.obstacles } else { &mut self.warnings };
+        list.push(Concern { kind, detail });
+    }
+
+    pub fn obstacle(&mut self, kind: &'static str, detail: String) {
+        self.add(true, kind, detail);
+    }
+
+    pub fn warn(&mut self, kind: &'static str, detail: String) {
+        self.add(false, kind, detail);
+    }
+
+    pub fn extend(&mut self, other: Readiness) {
+        self.obstacles.extend(other.obstacles);
+        self.warnings.extend(other.warnings);
+    }
+
+    /// Each entry, with whether it is an obstacle.
+    pub fn entries(&self) -> impl Iterator<Item = (bool, &Concern)> {
+        let obstacles = self.obstacles.iter().map(|it| (true, it));
+        obstacles.chain(self.warnings.iter().map(|it| (false, it)))
+    }
+
+    /// Keeps the first entries of each kind, and counts the others.
+    fn shortened(self) -> Readiness {
+        let shorten = |mut list: Vec<Concern>| {
+            list.sort_by_key(|it| it.kind);
+            let mut short = Vec::new();
+            for same in list.chunk_by(|a, b| a.kind == b.kind) {
+                short.extend(same.iter().take(MOST_NAMED).cloned());
+                if let more @ 1.. = same.len().saturating_sub(MOST_NAMED) {
+                    let detail = format!("and more ({more}), which `tidegate plan --all` lists");
+                    short.push(Concern { kind: same[0].kind, detail });
+                }
+            }
+            short
+        };
+        Readiness { obstacles: shorten(self.obstacles), warnings: shorten(self.warnings) }
+    }
+}
+
+/// The first of `names`, and how many follow.
+pub(crate) fn list(names: &[String], separator: &str) -> String {
+    let shown = names[..names.len().min(MOST_NAMED)].join(separator);
+    match names.len().saturating_sub(MOST_NAMED) {
+        0 => shown,
+        more => format!("{shown}{separator}and {more} more"),
+    }
+}
+
+/// The result of a check that the daemon repeats. It outlasts the loss of a cluster, when it is
+/// all that an operator can still learn.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Checked {
+    /// When the last complete check ended, in microseconds since the Unix epoch.
+    pub at: Option<u64>,
+    complete: Readiness,
+    /// What a later check has found before it failed.
+    partial: Readiness,
+}
+
+impl Checked {
+    /// `completed_at` is `None` if the check could not read everything. Returns the entries that
+    /// were not reported before.
+    pub fn update(&mut self, found: Readiness, completed_at: Option<u64>) -> Vec<Concern> {
+        let (found, before) = (found.shortened(), self.report());
+        let is_new =
+            |it: &&Concern| before.entries().all(|(_, known)| known.subject() != it.subject());
+        let new = found.entries().map(|(_, it)| it).filter(is_new).cloned().collect();
+        match completed_at {
+            Some(_) => *self = Checked { at: completed_at, complete: found, ..Checked::default() },
+            None => self.partial = found,
+        }
+        new
+    }
+
+    pub fn report(&self) -> Readiness {
+        let mut report = self.partial.clone();
+        for (is_obstacle, Concern { kind, detail }) in self.complete.entries() {
+            if self.partial.entries().all(|(_, newer)| newer.kind != *kind) {
+                report.add(is_obstacle, kind, detail.clone());
+            }
+        }
+        report
+    }
+}
+
+/// What status shows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReadinessStatus {
+    /// The time of the oldest part of the report. `None` until every check has been complete once.
+    pub checked_at: Option<u64>,
+    pub report: Readiness,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_check_keeps_what_the_last_complete_one_found() {
+        let (mut checked, mut found, mut failed) = <(Checked, Readiness, Readiness)>::default();
+        (0..25).for_each(|number| found.obstacle(kind::GROUP_AHEAD, format!("group {number}")));
+        failed.obstacle(kind::OFFSETS, "unreachable".into());
+        assert_eq!(checked.update(found.clone(), Some(6)).len(), 21);
+        assert!(checked.update(found, Some(7)).is_empty());
+        assert_eq!(checked.update(failed, None).len(), 1);
+        let obstacles = checked.report().obstacles;
+        assert_eq!((checked.at, obstacles.len(), obstacles[0].kind), (Some(7), 22, kind::OFFSETS));
+        assert!(obstacles[21].detail.starts_with("and more (5)"));
+        checked.update(Readiness::default(), Some(8));
+        assert_eq!(checked.report(), Readiness::default());
+    }
+}
