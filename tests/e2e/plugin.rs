@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidegate::batch::TopicName;
 
 use crate::support::stage::{Got, got_in, limit};
-use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, eventually, throughout, when};
+use crate::support::{ADMIN_TOKEN, Daemon, Etcd, Home, Pair, eventually, throughout, when};
 
 const BOUND: &str = "stream = \"scripted\"\ntopic = \"a\"\n";
 const ONLY_A: &str = "routing.admission.mode = \"denylist\"\n\
@@ -317,4 +317,26 @@ fn other_versions_and_garbage_are_refused() {
         );
         fs::remove_file(rig.home.state_dir().join("p.0.state")).expect("removed");
     }
+}
+
+#[test]
+fn a_member_releases_a_plugin_only_after_its_process_has_ended() {
+    let (rig, etcd) = (Rig::new(), Etcd::start());
+    rig.put("on-poll", "hang");
+    rig.put("batch-1", "- one");
+    etcd.ctl(&["put", "/tidegate/test/sources/p", "{}"]);
+    let (dir, group) = (rig.home.path(), etcd.table("300s"));
+    let keys = format!("{BOUND}plugin_config = {{ dir = {dir:?}, mode = \"polling\" }}\n{group}");
+    let daemon = rig.start(&EXAMPLES.join("libscripted.so"), &keys);
+    rig.wait_for_calls("poll 1,");
+    let tasks = format!("/proc/{}/task", daemon.status().expect("a status")["daemon"]["pid"]);
+    let has_child = || {
+        let children = |task: fs::DirEntry| fs::read(task.path().join("children")).ok();
+        fs::read_dir(&tasks).expect("tasks").flatten().filter_map(children).any(|it| !it.is_empty())
+    };
+    assert!(has_child());
+    etcd.ctl(&["put", "/tidegate/test/locks/p", "a command"]);
+    let is_released = || etcd.ctl(&["get", "/tidegate/test/owners/p"]).trim().is_empty();
+    eventually(limit(), "the release", || when(is_released()));
+    assert!(!has_child(), "the next owner would poll beside it");
 }

@@ -74,6 +74,9 @@ impl Selected {
         }
         for name in left_out {
             match options.selection.excludes(&name) {
+                true if options.selection.cut_over.contains(&name) => {
+                    self.skipped.push((name, "was cut over".into()));
+                }
                 true => self.excluded.push(name),
                 false => self.skipped.push((name, "has the name of a copy of this source".into())),
             }

@@ -114,7 +114,8 @@ impl Mirror for GroupMirror<'_> {
 
     fn pause(&mut self) -> Result<(), Failure> {
         self.source.refresh()?;
-        self.last_status = self.status()?;
+        let dated = self.reported().filter(|status| !status["totals"]["lag_as_of"].is_null());
+        self.last_status = dated.or(self.status()?);
         self.source.lock("cutover")?;
         self.source.require_complete()
     }

@@ -19,7 +19,8 @@ use crate::config::Config;
 use crate::control::cut_over::Pauses;
 use crate::control::held_topics;
 use crate::shard::driver::files::{FileFaults, LockError};
-use crate::statefile::held_topics::HeldTopics;
+use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::status::reason::CUTTING_OVER;
 
 /// How long a daemon may take to complete its sends and save, and the pause between two looks.
 const PAUSE_LIMIT: Duration = Duration::from_secs(60);
@@ -133,7 +134,14 @@ impl Mirror for LocalMirror<'_> {
         let command = if self.is_paused()? { "pause" } else { "resume" };
         let Some(daemon) = &self.daemon else { return Ok(()) };
         daemon.command(command)?;
-        await_rest(daemon, |name| held.of(name).is_some())
+        await_status(daemon, |mut status| {
+            // Status must no longer show a pause that has ended.
+            let mut others = status.clone();
+            keep_topics(&mut others, |name| held.of(name) != Some(TopicHold::CuttingOver));
+            keep_topics(&mut status, |name| held.of(name).is_some());
+            let mut feeds = others["feeds"].as_array().into_iter().flatten();
+            is_at_rest(&status) && feeds.all(|feed| feed["reason"] != CUTTING_OVER.code)
+        })
     }
 
     fn is_paused(&mut self) -> Result<bool, Failure> {
@@ -153,7 +161,7 @@ impl Mirror for LocalMirror<'_> {
             let why = "the daemon that answers uses another state_dir than this configuration";
             return Err((Exit::Usage, why.to_owned()));
         }
-        await_rest(daemon, |_| true)
+        await_status(daemon, |status| is_at_rest(&status))
     }
 
     fn resume(&mut self) -> Result<(), Failure> {
@@ -168,20 +176,16 @@ impl Mirror for LocalMirror<'_> {
     }
 }
 
-fn await_rest(daemon: &SourceHandle, of: impl Fn(&TopicName) -> bool) -> Result<(), Failure> {
+fn await_status(daemon: &SourceHandle, holds: impl Fn(Value) -> bool) -> Result<(), Failure> {
     let started = Instant::now();
-    loop {
-        let mut status = daemon.status()?;
-        keep_topics(&mut status, &of);
-        if is_at_rest(&status) {
-            return Ok(());
-        }
+    while !holds(daemon.status()?) {
         if started.elapsed() > PAUSE_LIMIT {
             let why = format!("the daemon has not paused and saved within {PAUSE_LIMIT:?}");
             return Err((Exit::Findings, format!("{why}; see `tidegate status`")));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
 }
 
 fn is_at_rest(source: &Value) -> bool {

@@ -43,23 +43,33 @@ fn pair(lease: &'static str, config: impl Fn(&Rig) -> Config) -> Rig {
 #[test]
 fn a_member_has_units_only_while_it_can_log_in() {
     let mut rig = pair(SHORT_LEASE, |rig| Config::new(&rig.pair));
-    let secret = rig.fleet.homes[1].path().join("password");
+    let Some(down) = rig.pair.down.control() else { return };
+    let down = down.clone();
+    let secrets = [0, 1].map(|member| rig.fleet.homes[member].path().join("password"));
     let way = Proxy::start(&rig.pair.down.address());
     let config = Config::between(rig.pair.up.address(), way.address()).topic(&rig.topic);
     let config = config.down("settle", "1s");
-    rig.configure(&[0], &config);
-    let password = format!("password = '${{file:{}}}'", secret.display());
-    let text = config.text(&rig.fleet.homes[1]);
-    rig.fleet.configure(1, &text.replace("password = \"iggy\"", &password));
-    fs::write(&secret, "stale").unwrap();
+    for (member, password) in [(0, "iggy"), (1, "stale")] {
+        let text = config.text(&rig.fleet.homes[member]);
+        let (before, after) = text.rsplit_once("password = \"iggy\"").expect("that of down");
+        let file = secrets[member].display();
+        rig.fleet.configure(member, &format!("{before}password = '${{file:{file}}}'{after}"));
+        fs::write(&secrets[member], password).unwrap();
+    }
     let writer = rig.write(4);
     [0, 1].into_iter().for_each(|member| rig.fleet.start(member));
     until_says(&mut rig.fleet, 0, &["status"], 1, &["(login_refused)", "on member member-1"]);
     rig.shared_by(&[0]);
     assert!(!rig.fleet.daemon(1).lines().concat().contains("releasing"), "it had no unit");
 
-    fs::write(&secret, "iggy").unwrap();
+    fs::write(&secrets[1], "iggy").unwrap();
     rig.shared_by(&[0, 1]);
+
+    // The password changes, and only one member learns of it.
+    fs::write(&secrets[0], "rotated").unwrap();
+    down.set_user("iggy", "rotated", &["manage_streams"]).expect("a user");
+    way.cut();
+    rig.shared_by(&[0]);
     rig.assert_exact(writer);
     assert_eq!(run(&rig.fleet, 1, &WAIT).0, 0, "the wait concerns the owners");
 }

@@ -307,6 +307,7 @@ fn one_topic_is_cut_over_while_the_others_are_copied() {
 
     let writer = Writer::start(rig.pair.up.clone(), &other, 1, 100, 1);
     rig.says(&cutover(&["--topic", &name]), 0, &["20 messages compared", ": cut over"]);
+    rig.says(&["status"], 0, &["topic_cut_over"]);
     writer.stop();
     assert_eq!((markers(&rig), down.offset(&rig.topic, "billing", 1)), (vec![], Some(4)));
     up.commit(&rig.topic, "billing", 1, 8);
