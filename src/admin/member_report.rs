@@ -15,7 +15,7 @@ const MIN_FEEDS: usize = 10;
 /// Feeds that run and have caught up only fill a part up to this many.
 const QUIET_FEEDS: usize = 50;
 const MAX_FINDINGS: usize = 50;
-const SOURCE_FIELDS: [&str; 9] = [
+const SOURCE_FIELDS: [&str; 10] = [
     "subject",
     "units",
     "totals",
@@ -25,6 +25,7 @@ const SOURCE_FIELDS: [&str; 9] = [
     "routed",
     "consumer_offsets",
     "bottleneck",
+    "readiness",
 ];
 const FEED_FIELDS: [&str; 11] = [
     "upstream",

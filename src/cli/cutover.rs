@@ -107,6 +107,7 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
     if args.undo {
         return topics::undo(args, &mut *mirror).map(|()| Exit::Ok);
     }
+    let configured = (config, source);
     let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
     let mut summary =
@@ -114,7 +115,8 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
     summary.warnings.extend(warning);
     summary.topics.clone_from(&args.topic);
     let topics = BTreeSet::new();
-    let mut cutover = Cutover { args, config: &config, source, mirror, topics, summary };
+    let mut cutover =
+        Cutover { args, configured, config: &config, source, mirror, topics, summary };
     let failure = cutover.perform().err();
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
@@ -129,6 +131,9 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
 
 struct Cutover<'a> {
     args: &'a CutoverArgs,
+    /// With every topic, which the translation of permissions needs. The next two fields have only
+    /// the topics that move.
+    configured: (&'a Config, &'a MirrorPlan),
     config: &'a Config,
     source: &'a MirrorPlan,
     mirror: Box<dyn Mirror + 'a>,
@@ -179,7 +184,7 @@ impl Cutover<'_> {
         if !self.summary.is_refused() {
             // The marks can be removed only if the destination answers.
             destination::count_marked(self.config, &self.plan()).map_err(peer)?;
-            let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
+            let failback = self.configured.0.direction(&self.source.key).map(|it| it.reversed());
             self.mirror.stop_for_good(failback.as_ref())?;
             self.summary.is_cut_over = true;
         }
@@ -334,8 +339,9 @@ impl Cutover<'_> {
             let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
             let rules =
                 Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
+            let (config, source) = self.configured;
             let (readiness, offsets) =
-                readiness::examine(self.config, self.source, (&plan.topics, entries), rules);
+                readiness::examine(config, source, (&plan.topics, entries), rules);
             (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
         }
         match self.survey()? {

@@ -103,6 +103,9 @@ pub(crate) fn combine(
             whole[name] = found.clone();
         }
     }
+    if let Some(readiness) = readiness(parts.clone().filter_map(|it| it.status.get("readiness"))) {
+        whole["readiness"] = readiness;
+    }
     // Each owner syncs its own partitions, so the one with the oldest round speaks for all.
     let copying = parts.filter(|it| it.status["feeds"].get(0).is_some());
     let offsets = copying.filter_map(|it| it.status.get("consumer_offsets"));
@@ -110,6 +113,17 @@ pub(crate) fn combine(
         whole["consumer_offsets"] = oldest.clone();
     }
     Some(whole)
+}
+
+/// Each owner compares the consumer groups of its own partitions, so all their entries count.
+fn readiness<'a>(reports: impl Iterator<Item = &'a Value> + Clone) -> Option<Value> {
+    let checked_at = reports.clone().map(|it| it["checked_at"].as_str()).min()?;
+    let [obstacles, warnings] = ["obstacles", "warnings"].map(|list| {
+        let mut seen = BTreeSet::new();
+        let all = reports.clone().filter_map(|it| it[list].as_array()).flatten();
+        all.filter(|it| seen.insert(it.to_string())).collect::<Vec<_>>()
+    });
+    Some(json!({"checked_at": checked_at, "obstacles": obstacles, "warnings": warnings}))
 }
 
 /// The members' parts of one source.
@@ -295,7 +309,8 @@ mod tests {
 
     #[test]
     fn units_that_no_current_report_covers_leave_the_lag_unknown() {
-        let changes: [(fn(&mut GroupStatus, &mut Part), &str); 3] = [
+        type Change = fn(&mut GroupStatus, &mut Part);
+        let changes: [(Change, &str); 3] = [
             (|group, _| group.members[1].owns[0].partitions = vec![2], "the report of b"),
             (|_, part| part.is_paused = true, "the report of b"),
             (|group, _| _ = group.members.pop(), "1 of its units wait"),
@@ -311,6 +326,14 @@ mod tests {
             );
         }
         assert_eq!(whole(|group, _| group.members[1].sends_reports = false), None);
+    }
+
+    #[test]
+    fn the_readiness_has_each_entry_of_any_owner_once_and_is_as_old_as_the_oldest() {
+        let a = json!({"checked_at": "2", "obstacles": ["x"], "warnings": ["w"]});
+        let b = json!({"checked_at": "1", "obstacles": ["y"], "warnings": ["w"]});
+        let all = json!({"checked_at": "1", "obstacles": ["x", "y"], "warnings": ["w"]});
+        assert_eq!(readiness([&a, &b].into_iter()), Some(all));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::group::GroupMirror;
 use super::topics::keep_topics;
 use super::{CutoverArgs, Failure};
-use crate::batch::{Direction, TopicName};
+use crate::batch::Direction;
 use crate::cli::Exit;
 use crate::cli::remote::SourceHandle;
 use crate::cli::shared_source::SharedSource;

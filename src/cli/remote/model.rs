@@ -279,6 +279,7 @@ impl Report {
             let own = std::mem::replace(&mut source.condition, all.condition);
             (source.subject, source.totals) = (all.subject, all.totals);
             (source.capture, source.routed) = (all.capture, all.routed);
+            source.readiness = all.readiness;
             source.findings.extend(all.findings);
             source.feeds.extend(all.feeds);
             (source.bottleneck, source.whole) = (all.bottleneck, Some(Whole { own, ..whole }));

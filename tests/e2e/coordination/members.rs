@@ -92,8 +92,12 @@ fn any_member_tells_the_errors_the_lag_and_the_loss_of_the_whole_group() {
     let source = rig.fleet.source(0, SOURCE);
     assert_eq!([&source["totals"]["messages"], &source["group"]["totals"]["messages"]], [6, 12]);
 
-    // Another writer stops a partition of the other member, which then has one message left.
     let theirs = feeds(&rig.fleet, 1)[0]["partition"].as_u64().unwrap() as u32;
+    Groups::at(&rig.pair.down.address()).commit(&rig.topic, "drill", theirs, 2);
+    Groups::at(&rig.pair.up.address()).commit(&rig.topic, "drill", theirs, 0);
+    until_says(&mut rig.fleet, 0, &["status"], 0, &["obstacle (group_ahead)"]);
+
+    // Another writer stops a partition of the other member, which then has one message left.
     rig.pair.down.append(&rig.topic, theirs, &[Workload::new(9).message(theirs, 0, 1)]);
     append(&rig, theirs);
     let subject = format!("partition {theirs} on member member-1");

@@ -168,3 +168,21 @@ fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
     both.up.stop();
     rig.says(&cutover(&["--force"]), 0, &["warning: as of 20", "\"absent\" are missing"]);
 }
+
+#[test]
+fn a_grant_on_a_topic_that_moves_at_another_time_is_still_translated() {
+    let Some(both) = Loopbacks::start("permissions of one topic") else { return };
+    let mut rig = Rig::new(&both.pair, 1, 5);
+    let (other, name) = (super::cutover::add_topic(&rig), rig.topic.to_string());
+    rig.config = rig.config.clone().topic(&other);
+    let _daemon = rig.mirror();
+    rig.says(&["status", "--wait-caught-up"], 0, &[]);
+    let grants = [&rig.topic, &other].map(|topic| format!("read_topic {topic}"));
+    for side in [&both.up, &both.down] {
+        side.set_user("app", "secret", &[&grants[0], &grants[1]]).unwrap();
+    }
+    for flags in [&["--topic", &name][..], &[]] {
+        let report = rig.json(&cutover(flags), 0);
+        assert_eq!(kinds(&report["readiness"]["warnings"]), ["standalone_consumers"], "{report}");
+    }
+}
