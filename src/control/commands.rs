@@ -54,7 +54,8 @@ impl AdminCommands {
             Action::Pause => self.set_paused(control, key, true, reply),
             Action::Resume | Action::Restart if cut_over(control, &key).is_some() => {
                 reply(Err(Refused::Conflict(format!(
-                    "source {key:?} was cut over and is stopped for good; to copy again, delete {} \
+                    "source {key:?} was cut over and is stopped for good; to copy in the opposite \
+                     direction, run `tidegate failback`; to copy again as before, delete {} \
                      and run `tidegate resume`",
                     markers(control).cutover_marker(&key).display()
                 ))));

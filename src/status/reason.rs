@@ -395,8 +395,9 @@ reasons! {
     PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
     /// `tidegate cutover` has stopped the mirror for good.
     CUT_OVER = Stopped "cut_over",
-        "none is needed; to copy again, delete the file that the detail names, then resume the \
-         source with `tidegate resume --config <config> <source>`";
+        "none is needed; to copy in the opposite direction, run `tidegate failback --config \
+         <config> --source <source>`; or to copy again as before, delete the file that the detail \
+         names, then resume the source with `tidegate resume --config <config> <source>`";
     /// `tidegate cutover --topic` has paused a topic for its last checks.
     CUTTING_OVER = Stopped "cutting_over",
         "let the cutover end; if it was interrupted, repeat it, or copy the topic again with \

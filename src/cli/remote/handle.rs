@@ -15,6 +15,10 @@ use crate::status::reason::STATE_LOCKED;
 /// The exit code, and a text that ends with the fix.
 type Failure = (Exit, String);
 
+/// How long a source may take to start, and the pause between two looks.
+const START_LIMIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// One source of a daemon.
 pub(in crate::cli) struct SourceHandle {
     client: Client,
@@ -44,14 +48,25 @@ impl SourceHandle {
         Ok(own.map(Value::take).unwrap_or_default())
     }
 
-    /// Whether the daemon has the source, and it is neither paused nor stopped.
+    /// Whether the daemon has the source, and it is neither paused nor stopped. A start is
+    /// awaited, because a source that a repair has left stopped passes through one.
     pub fn is_running(&self) -> Result<bool, Failure> {
-        let (report, _) = self.client.status(None).map_err(failure)?;
-        Ok(report.source(&self.key).is_ok_and(|source| {
+        let started = Instant::now();
+        loop {
+            let (report, _) = self.client.status(None).map_err(failure)?;
+            let Ok(source) = report.source(&self.key) else { return Ok(false) };
             let is_stopped = [Status::Stopped, Status::Error].map(|it| source.condition.is(it));
             let is_locked = *source.condition.reason == *STATE_LOCKED.code;
-            !(is_stopped.contains(&true) || is_locked || source.is_paused())
-        }))
+            if is_stopped.contains(&true) || is_locked || source.is_paused() {
+                return Ok(false);
+            }
+            let is_starting = source.condition.is(Status::Starting)
+                || source.feeds.iter().any(|feed| feed.condition.is(Status::Starting));
+            if !is_starting || started.elapsed() > START_LIMIT {
+                return Ok(true);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Repeats a command that outlasts its request, until it has ended or `limit` has passed.

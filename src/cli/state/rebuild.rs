@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
-use self::look::Wanted;
+use self::look::{Answer, Looked, Wanted};
 use self::outcome::{Kind, Outcome};
 use self::tail::Tail;
 use super::forget::{self, Selection};
@@ -34,7 +34,7 @@ use crate::batch::{Direction, SourceKey};
 use crate::cli::Exit;
 use crate::cli::saved_state::load_config;
 use crate::cli::shared_source::SharedSource;
-use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions};
+use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions, TopicPlan};
 use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
 use crate::coordination::{Key, Unit};
@@ -172,6 +172,23 @@ impl Decided {
         let removed: Vec<_> = outcomes.iter().filter_map(Outcome::removed).collect();
         forget::remove(&mut states, &files, &removed, now);
         Ok(Decided { files, outcomes, states })
+    }
+
+    /// Removes the positions of these topics, for which the daemon would otherwise wait for ever.
+    fn forget_deleted(&mut self, topics: &[TopicPlan]) {
+        let (saved, now) = (newest_feeds(self.files.usable()), wall().0);
+        for topic in topics {
+            let is_it = |it: &&FeedState| {
+                (&it.upstream, &it.downstream) == (&topic.upstream, &topic.downstream)
+            };
+            let entries: Vec<&FeedState> = saved.iter().filter(is_it).collect();
+            forget::remove(&mut self.states, &self.files, &entries, now);
+            for entry in entries {
+                let answer = Answer::Deleted(Box::new(entry.clone()));
+                let looked = Looked { topic: 0, partition: Some(entry.partition), answer };
+                self.outcomes.push(Outcome::of(looked, topic, Some(entry), now));
+            }
+        }
     }
 
     /// Whether some partition was last copied in the direction of this rebuild.
@@ -365,6 +382,9 @@ fn conclude(
     check_ends(plan, source, outcomes)?;
     direction.map_or(Ok(()), |it| store.set_direction(&source.key, it))?;
     let (written, aside) = decided.save(plan, source, &mut store)?;
+    let reversed = outcomes.iter().filter_map(|outcome| outcome.replaced.as_ref());
+    let reversed: BTreeSet<_> = reversed.map(|old| &old.upstream).collect();
+    store.release_topics(&source.key, |name| reversed.contains(name))?;
     if let Store::Etcd(source) = &mut store {
         source.complete()?;
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Stop;
-use crate::batch::Direction;
+use crate::batch::{Direction, TopicName};
 use crate::cli::Exit;
 use crate::cli::local_source::LocalSource;
 use crate::cli::saved_state::Failure;
@@ -11,8 +11,10 @@ use crate::cli::shared_source::SharedSource;
 use crate::config::{Config, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
+use crate::control::held_topics;
 use crate::coordination::{Header, Hold};
 use crate::shard::driver::files::FileFaults;
+use crate::statefile::held_topics::HeldTopics;
 
 /// The command holds the source's lock there.
 pub(super) enum Store<'a> {
@@ -49,6 +51,14 @@ impl Standing {
     }
 }
 
+/// The topics that were cut over singly.
+pub(super) fn held(dir: &Path, key: &str, header: Option<&Header>) -> Result<HeldTopics, Failure> {
+    match header {
+        Some(header) => Ok(header.topics.clone()),
+        None => held_topics::read(dir, key).map_err(|why| (Exit::State, why)),
+    }
+}
+
 /// The direction in the `file`, if a source that was cut over has the opposite one from an earlier
 /// failback. A reset or rebuild of all of it is then a failback by hand, which the file directs.
 pub(super) fn written_direction(
@@ -82,6 +92,30 @@ impl Store<'_> {
             Store::Directory(source) => set_direction(source.dir, key, to),
             Store::Etcd(source) => {
                 source.set_header(|it| Some(Header { direction: Some(to.clone()), ..it }))
+            }
+        }
+    }
+
+    /// Ends the cutover of single topics, which must not hold them in the opposite direction.
+    pub fn release_topics(
+        &mut self,
+        key: &str,
+        is_released: impl Fn(&TopicName) -> bool,
+    ) -> Result<(), Failure> {
+        let old = match self {
+            // The daemon does not run a source whose list cannot be read.
+            Store::Directory(source) => held(source.dir, key, None).unwrap_or_default(),
+            Store::Etcd(source) => source.header().map(|it| it.topics.clone()).unwrap_or_default(),
+        };
+        let mut kept = old.clone();
+        kept.0.retain(|name, _| !is_released(name));
+        match self {
+            _ if kept == old => Ok(()),
+            Store::Directory(source) => {
+                held_topics::write(source.dir, key, &kept).map_err(|why| failed(source.dir, &why))
+            }
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { topics: kept.clone(), ..it }))
             }
         }
     }

@@ -228,6 +228,50 @@ fn a_partition_without_agreement_needs_force_and_then_a_named_position() {
 
     let mut daemon = rig.start();
     daemon.wait_for_reason(LIMIT, &rig.topic, 1, "nonempty_destination");
+    // The second repair finds the source on its way back to the stop.
+    rig.says(&with(&REBUILD, &["--topic", &topic, "--partition", "1"]), 1, &["refused"]);
     rig.says(&with(&REBUILD, &["--topic", &topic, "--accept-tail", "1:20"]), 0, &[]);
     eventually(LIMIT, "the new messages", || when(rig.pair.up.end(&rig.topic, 1) == 45));
+}
+
+#[test]
+fn a_failback_forgets_a_deleted_topic_and_refuses_to_leave_one_out() {
+    let mut rig = Rig::new(&Pair::start(), 1, 20);
+    rig.config = rig.config.clone().up("settle", "100ms").source("max_topics", 3);
+    rig.has_pattern = true;
+    let deleted = super::cutover::add_topic(&rig);
+    let _daemon = rig.mirror();
+    rig.says(&CUTOVER, 0, &[]);
+    let many = ["a", "b", "c"].map(|name| TopicName::new(&rig.topic.stream, name));
+    many.iter().for_each(|topic| rig.pair.down.create_topic(topic, 1));
+    rig.says(&FAILBACK, 1, &["topics are left out", "not failed back"]);
+    many.iter().chain([&deleted]).for_each(|topic| rig.pair.down.delete_topic(topic));
+    rig.says(&FAILBACK, 0, &["its position is forgotten", &format!("only up has {deleted}")]);
+    rig.says(&["status", "mirror", "--wait-caught-up"], 0, &[]);
+    rig.says(&CUTOVER, 0, &[]);
+}
+
+#[test]
+fn a_topic_that_was_cut_over_singly_is_copied_in_the_opposite_direction() {
+    let mut rig = Rig::new(&Pair::start(), 2, 20);
+    rig.config = rig.config.clone().up("settle", "100ms");
+    let (east, west) = ((&*rig.pair.up, &rig.topic), (&*rig.pair.down, &rig.topic));
+    let (name, list) = (rig.topic.to_string(), rig.home.state_dir().join("mirror.topics"));
+    let daemon = rig.mirror();
+    rig.says(&with(&CUTOVER, &["--topic", &name]), 0, &[]);
+    let held = std::fs::read(&list).unwrap();
+    rig.says(&CUTOVER, 0, &[]);
+    assert!(rig.run(&["status", "mirror"]).1.contains("tidegate failback --config"));
+    // A cutover that is killed after its commit leaves the list.
+    std::fs::write(&list, held).unwrap();
+    rig.says(&FAILBACK, 0, &[]);
+    flows(west, east);
+
+    rig.says(&with(&CUTOVER, &["--topic", &name]), 0, &[]);
+    rig.says(&FAILBACK, 1, &["only single topics are cut over"]);
+    daemon.stop();
+    std::fs::remove_file(rig.home.state_dir().join("mirror.direction")).unwrap();
+    rig.says(&with(&REBUILD, &["--accept-tail", "auto"]), 0, &[]);
+    let _daemon = rig.start();
+    flows(east, west);
 }

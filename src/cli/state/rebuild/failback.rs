@@ -10,6 +10,7 @@
 
 mod summary;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -24,10 +25,11 @@ use crate::cli::local_source::LocalSource;
 use crate::cli::remote::SourceHandle;
 use crate::cli::shared_source::SharedSource;
 use crate::cli::state::Stop;
-use crate::cli::state::store::{Standing, Store};
+use crate::cli::state::store::{self, Standing, Store};
 use crate::cli::{Exit, report, statedir, verify};
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, direction, value};
 use crate::statefile::StateFiles;
+use crate::statefile::inspect::newest_feeds;
 
 /// How long the member on this machine may take to learn the direction, and between two looks.
 const MEMBER_LIMIT: Duration = Duration::from_secs(10);
@@ -45,7 +47,7 @@ pub(crate) struct FailbackArgs {
     /// Compare the clusters and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Reverse the mirror although the clusters do not agree on some partitions, which stay stopped
+    /// Reverse the mirror although some partitions or topics will not be copied
     #[arg(long)]
     force: bool,
     /// How long the old primary must not have grown
@@ -84,9 +86,11 @@ fn perform(args: &FailbackArgs, summary: &mut Summary) -> Result<(), Stop> {
     })?;
     verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
     let (dir, shared) = (&config.daemon.state_dir, SharedSource::open(&config, key)?);
-    let standing = Standing::read(dir, key, shared.as_ref().and_then(SharedSource::header))?;
+    let header = shared.as_ref().and_then(SharedSource::header);
+    let standing = Standing::read(dir, key, header)?;
     if !standing.is_cut_over {
-        summary.handle_not_cut_over(standing.direction);
+        let is_partial = !store::held(dir, key, header)?.is_empty();
+        summary.handle_not_cut_over(standing.direction, is_partial);
         return Ok(());
     }
     let current = standing.direction.clone().or_else(|| config.direction(key));
@@ -118,7 +122,7 @@ fn perform(args: &FailbackArgs, summary: &mut Summary) -> Result<(), Stop> {
         Err(Stop::Other(Exit::Findings, why)) => summary.obstacles.push((Obstacle::Grows, why)),
         checked => checked?,
     }
-    let is_forced = |(it, _): &(Obstacle, _)| args.force && *it == Obstacle::NoAgreement;
+    let is_forced = |(it, _): &(Obstacle, _)| args.force && *it != Obstacle::Grows;
     let Some(mut store) = store.filter(|_| summary.obstacles.iter().all(is_forced)) else {
         return Ok(());
     };
@@ -127,6 +131,7 @@ fn perform(args: &FailbackArgs, summary: &mut Summary) -> Result<(), Stop> {
     store.begin_failback(key, &wanted)?;
     summary.progress = Progress::Begun;
     decided.save(config, &source, &mut store)?;
+    store.release_topics(key, |_| true)?;
     store.finish_failback(key)?;
     summary.progress = Progress::Done;
     summary.warnings.extend(await_daemon(dir, key, &wanted));
@@ -180,10 +185,23 @@ fn compare(
     };
     let (index, source) = super::source_of(config, &rebuild)?;
     check_files(&all.of(&source.key), &rebuild)?;
-    let source = look::with_discovered(config, source, None).map_err(peer)?;
-    let decided = Decided::new(config, (index, &source), all, &rebuild, &Default::default())?;
+    let found = look::discover(config, source).map_err(peer)?;
+    // A cutover that was interrupted has left its marks on the copies.
+    let saved = newest_feeds(all.of(&source.key).usable());
+    let own: BTreeSet<_> = saved.iter().map(|it| (&it.downstream, &it.upstream)).collect();
+    let (mut source, copies) = (found.plan, found.copies.into_iter().map(|(topic, _)| topic));
+    source.topics.extend(copies.filter(|it| own.contains(&(&it.upstream, &it.downstream))));
+    let mut decided = Decided::new(config, (index, &source), all, &rebuild, &Default::default())?;
+    let mut uncopied = never_copied(config, &source, &decided.outcomes)?;
+    // A refused topic has not been compared.
+    let options = config.mirror_options(&source.key);
+    let refused = found.refused.iter().filter_map(|it| options.selection.matching(&it.upstream));
+    let refused: BTreeSet<_> = refused.map(|it| it.downstream).collect();
+    uncopied.retain(|it| !refused.contains(&it.topic));
+    decided.forget_deleted(&found.deleted);
     summary.handle_outcomes(&decided.outcomes);
-    summary.uncopied.extend(never_copied(config, &source, &decided.outcomes)?);
+    summary.handle_refused(&found.refused);
+    summary.uncopied.extend(uncopied);
     Ok((source, decided))
 }
 

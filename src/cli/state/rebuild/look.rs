@@ -71,6 +71,8 @@ pub(super) enum Answer {
     Missing(String, &'static str),
     /// A former upstream no longer has the topic or the partition of this entry.
     Absent(Box<FeedState>),
+    /// A former destination no longer has the discovered topic of this entry.
+    Deleted(Box<FeedState>),
     Searched(Box<Searched>),
 }
 
@@ -105,11 +107,15 @@ pub(super) fn with_discovered(
     source: &MirrorPlan,
     named: Option<&str>,
 ) -> Result<MirrorPlan, String> {
+    let mut found = discover(config, source)?;
+    let copies = found.copies.into_iter().map(|(topic, _)| topic);
+    found.plan.topics.extend(copies.filter(|it| named == Some(&*it.upstream.to_string())));
+    Ok(found.plan)
+}
+
+pub(super) fn discover(config: &Config, source: &MirrorPlan) -> Result<topics::Topics, String> {
     with_links(config, source, async |links| {
-        let mut found = topics::discover(config, source, &mut links.up, &mut links.down).await?;
-        let copies = found.copies.into_iter().map(|(topic, _)| topic);
-        found.plan.topics.extend(copies.filter(|it| named == Some(&*it.upstream.to_string())));
-        Ok(found.plan)
+        topics::discover(config, source, &mut links.up, &mut links.down).await
     })
 }
 

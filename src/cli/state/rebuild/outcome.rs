@@ -127,6 +127,10 @@ impl Outcome {
                                   and copies all that upstream has"
                     .to_owned();
             }
+            Answer::Deleted(old) => {
+                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+                outcome.detail = "upstream no longer has it: its position is forgotten".to_owned();
+            }
             Answer::Searched(mut searched) => match searched.reversed.take() {
                 Some((old, turned)) => outcome.turn_around(*searched, (old, turned), saved, now),
                 None => outcome.judge(&searched, saved, now),

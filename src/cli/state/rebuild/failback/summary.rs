@@ -8,14 +8,16 @@ use crate::batch::{Direction, TopicName};
 use crate::cli::Exit;
 use crate::cli::saved_state::Failure;
 use crate::cli::state::rebuild::outcome::{self, Outcome};
+use crate::cli::topics::Refusal;
 use crate::cli::verify::outcome::topic_json;
 
 /// A reason to refuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     NotCutOver,
-    /// The only one that `--force` overrides.
+    /// `--force` overrides this one and the next.
     NoAgreement,
+    TopicsRefused,
     Grows,
 }
 
@@ -24,6 +26,7 @@ impl Obstacle {
         match self {
             Obstacle::NotCutOver => "not_cut_over",
             Obstacle::NoAgreement => "no_agreement",
+            Obstacle::TopicsRefused => "topics_refused",
             Obstacle::Grows => "old_primary_grows",
         }
     }
@@ -67,8 +70,14 @@ impl Summary {
         Summary { source: source.to_owned(), is_dry_run, ..Summary::default() }
     }
 
-    /// `saved` is the direction of an earlier failback, which leaves nothing to do.
-    pub fn handle_not_cut_over(&mut self, saved: Option<Direction>) {
+    /// `saved` is the direction of an earlier failback, which leaves nothing to do unless a
+    /// cutover of single topics has followed it (`is_partial`).
+    pub fn handle_not_cut_over(&mut self, saved: Option<Direction>, is_partial: bool) {
+        if is_partial {
+            let why = "only single topics are cut over, and a failback reverses the whole source; \
+                       run `tidegate cutover` without --topic first";
+            return self.obstacles.push((Obstacle::NotCutOver, why.to_owned()));
+        }
         let advice = "a failback follows `tidegate cutover`, with --force if upstream is gone";
         if saved.is_none() {
             let why = format!("the source is not cut over; {advice}");
@@ -96,6 +105,15 @@ impl Summary {
             );
             self.obstacles.push((Obstacle::NoAgreement, why));
         }
+    }
+
+    pub fn handle_refused(&mut self, topics: &[Refusal]) {
+        let Some(Refusal { upstream, why, .. }) = topics.first() else { return };
+        let why = format!(
+            "{} topics are left out, such as {upstream} ({why}); exclude or fix them",
+            topics.len()
+        );
+        self.obstacles.push((Obstacle::TopicsRefused, why));
     }
 
     pub fn exit(&self) -> Exit {
