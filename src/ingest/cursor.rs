@@ -4,20 +4,14 @@
 //! it are sent at once, read again until they settle, and recognized in a bounded *journal*. A
 //! periodic count behind the settled key finds rows that came later still.
 //!
-//! A poller works in passes:
+//! In each pass, a poller:
 //!
-//! 1. It finds the bound up to which rows are final: by a proof of the server, or by a
-//!    [`LookBack`]. A bound is never a part of one unit of the tracking value, nor in the future.
-//! 2. It reads from [`Cursor::settled`] to the bound, and sends each row for which
-//!    [`Cursor::sent_version`] has no equal (or, if versions are ordered, higher) version. It calls
-//!    [`Cursor::pass`] for all of them, and then [`Cursor::forget`]. This takes no memory.
-//! 3. It reads beyond the bound and sends rows by the same test, with [`Cursor::record`]. It stops
-//!    at a new row for which [`Cursor::journal_len`] leaves no room. That row waits for step 2.
-//! 4. If [`Cursor::count_range`] returns a range, it counts the rows in it for
-//!    [`Cursor::handle_count`]. A count that fails is left out.
-//!
-//! [`Cursor::seal`], [`Cursor::ack`], [`Cursor::rewind`] and [`Cursor::save`] follow the methods of
-//! a `Source`. After a rewind or a restart, reading continues at the settled key.
+//! 1. Finds the bound up to which rows are final, by a proof of the server or by a [`LookBack`].
+//! 2. Reads from [`Cursor::settled`] to the bound, sends the rows that [`Cursor::sent_version`]
+//!    does not know, and calls [`Cursor::pass`] and [`Cursor::forget`]. This takes no memory.
+//! 3. Reads beyond the bound and sends rows by the same test, with [`Cursor::record`], until
+//!    [`Cursor::journal_len`] leaves no room. Further rows wait for step 2.
+//! 4. Counts the rows of [`Cursor::count_range`], if there is one, for [`Cursor::handle_count`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -31,8 +25,8 @@ use crate::time::Millis;
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// A count covers between one and two times this many rows, once so many were passed.
 const COUNTED_ROWS: u64 = 50_000;
-/// The tracking values in a saved journal.
-const SAVED_VALUES: usize = 256;
+/// The entries of a saved journal that share one value.
+const GROUP_ENTRIES: usize = 64;
 /// The observations that a [`LookBack`] keeps apart within its duration.
 const OBSERVATIONS: u32 = 16;
 
@@ -52,6 +46,12 @@ pub(crate) struct Entry {
 struct Passed<K> {
     after: Option<K>,
     rows: u64,
+}
+
+impl<K: Clone> Passed<K> {
+    fn nothing(settled: &Option<K>) -> [Passed<K>; 2] {
+        [(); 2].map(|()| Passed { after: settled.clone(), rows: 0 })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,8 @@ struct Group {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct SavedCursor<K> {
     settled: Option<K>,
-    passed: [Passed<K>; 2],
+    /// `None`: counts begin at the settled key.
+    passed: Option<[Passed<K>; 2]>,
     journal: Vec<Group>,
 }
 
@@ -94,13 +95,13 @@ impl<K: Clone> SavedCursor<K> {
                 versions: entries.iter().filter(|_| has_versions).map(|it| it.version).collect(),
             }
         };
-        let size = entries.len().div_ceil(SAVED_VALUES).max(1);
-        let passed = [(); 2].map(|()| Passed { after: settled.clone(), rows: 0 });
-        SavedCursor { settled, passed, journal: entries.chunks(size).map(group).collect() }
+        let journal = entries.chunks(GROUP_ENTRIES).map(group).collect();
+        SavedCursor { settled, passed: None, journal }
     }
 
-    pub fn settled(&self) -> Option<&K> {
-        self.settled.as_ref()
+    /// Leaves out the range of the count if a key of it `is_long`.
+    pub fn shorten(&mut self, is_long: impl Fn(&K) -> bool) {
+        self.passed.take_if(|it| it.iter().filter_map(|range| range.after.as_ref()).any(is_long));
     }
 
     /// Without its journal a cursor only repeats rows.
@@ -116,7 +117,7 @@ impl<K: Clone> Default for SavedCursor<K> {
 }
 
 /// Which rows are read, and which are acked. `K` is a place in the order of the rows, which only
-/// the server has to be able to compare.
+/// the server has to be able to compare. After a rewind, reading continues at the settled key.
 #[derive(Debug)]
 pub(crate) struct Cursor<K> {
     read: Position<K>,
@@ -145,6 +146,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
                 journal.insert((id, 0), Entry { value, id, version });
             }
         }
+        let passed = passed.unwrap_or_else(|| Passed::nothing(&settled));
         let acked = Position { settled, passed, entries: 1, forgotten: None };
         let (sealed, replaced) = (VecDeque::new(), VecDeque::new());
         Cursor { read: acked.clone(), sealed, acked, journal, replaced, count_at: None }
@@ -152,13 +154,10 @@ impl<K: Clone + PartialEq> Cursor<K> {
 
     /// The acked position.
     pub fn save(&self) -> SavedCursor<K> {
-        let saved = SavedCursor::new(self.acked.settled.clone(), self.acked_entries().collect());
-        SavedCursor { passed: self.acked.passed.clone(), ..saved }
-    }
-
-    fn acked_entries(&self) -> impl Iterator<Item = Entry> {
         let acked = self.journal.iter().filter(|((_, number), _)| *number < self.acked.entries);
-        acked.map(|(_, entry)| *entry)
+        let entries = acked.map(|(_, entry)| *entry).collect();
+        let saved = SavedCursor::new(self.acked.settled.clone(), entries);
+        SavedCursor { passed: Some(self.acked.passed.clone()), ..saved }
     }
 
     /// Every row up to this key is sent.
@@ -168,7 +167,11 @@ impl<K: Clone + PartialEq> Cursor<K> {
 
     /// The settled key of the acked position, and the number of acked rows beyond it.
     pub fn acked(&self) -> (Option<&K>, usize) {
-        (self.acked.settled.as_ref(), self.acked_entries().count())
+        let rows = match self.acked.entries {
+            entries if entries == self.read.entries => self.journal.len(),
+            entries => self.journal.keys().filter(|(_, number)| *number < entries).count(),
+        };
+        (self.acked.settled.as_ref(), rows)
     }
 
     /// Passes this many `rows`, whether they were sent now or before. The caller stores the new
@@ -187,7 +190,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     /// Every row with a value up to this one is passed. The room is free once that is acked.
     pub fn forget(&mut self, value: i64) {
         if !self.journal.is_empty() {
-            self.read.forgotten = self.read.forgotten.max(Some(value));
+            self.read.forgotten = Some(value);
         }
     }
 
@@ -238,6 +241,11 @@ impl<K: Clone + PartialEq> Cursor<K> {
         missed
     }
 
+    /// Later counts begin at the settled key, because other rows lie behind it than were read.
+    pub fn restart_count(&mut self) {
+        self.read.passed = Passed::nothing(&self.read.settled);
+    }
+
     /// The read position differs from that of the last batch.
     pub fn has_moved(&self) -> bool {
         self.read != *self.sealed.back().map_or(&self.acked, |(_, position)| position)
@@ -255,15 +263,17 @@ impl<K: Clone + PartialEq> Cursor<K> {
     }
 
     pub fn ack(&mut self, below: BatchId) {
-        let before = self.acked.forgotten;
+        let mut has_passed = false;
         while let Some((_, position)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
+            has_passed |= position.forgotten != self.acked.forgotten
+                || position.settled != self.acked.settled;
             self.acked = position;
         }
         let Position { entries, forgotten, .. } = self.acked;
         while let Some((_, key)) = self.replaced.pop_front_if(|(number, _)| *number < entries) {
             self.journal.remove(&key);
         }
-        if forgotten != before {
+        if has_passed {
             self.journal.retain(|key, entry| key.1 >= entries || Some(entry.value) > forgotten);
         }
     }
@@ -277,7 +287,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     }
 }
 
-/// Bounds the cursor where the server gives no proof, assuming that no row is later than a duration.
+/// Bounds the cursor where the server gives no proof, if no row is later than a given duration.
 ///
 /// Where tracking values are times, the bound is the newest value that is not in the future, minus
 /// that duration. Only rows move it, so it waits for a writer or a replica that stalls. This type
@@ -315,3 +325,6 @@ impl<V: PartialEq> LookBack<V> {
         aged.last().map(|(_, _, value)| value)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -376,6 +376,12 @@ reasons! {
     /// A polled table has waited for an open transaction for `degraded_after`.
     TRANSACTION_OPEN = Degraded "transaction_open",
         "let the transaction that the detail names end; resumes by itself";
+    /// A poller remembers as many unsettled rows as it can, and none of them settles.
+    JOURNAL_FULL = Degraded "journal_full",
+        "see the detail; resumes by itself when the oldest rows settle";
+    /// A count has found rows behind a poller's cursor that were not sent.
+    ROWS_MISSED = Degraded "rows_missed",
+        "raise look_back; to send the rows, reset the source's state and read their range again";
     /// A plug-in's library does not implement the configured ABI.
     INCOMPATIBLE_ABI = Error "incompatible_abi",
         "put a library that is built for this ABI at path, then run `tidegate restart --config \

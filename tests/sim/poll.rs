@@ -1,7 +1,8 @@
 //! A source of `kind = "postgres_poll"` in every seventh seed: its model table and its rules.
 //!
 //! The table's writers take a step before each statement, and several when the daemon dies. So
-//! transactions commit late, between the statements of a probe, and while nobody reads.
+//! transactions commit late, between the statements of a probe, and while nobody reads. Some
+//! tables begin with a row far ahead of the sequence, and some hide the sequence from the source.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -44,6 +45,7 @@ pub struct Table {
     /// The tracking column is the time, not the id.
     by_time: bool,
     is_destructive: bool,
+    hides_sequence: bool,
     /// The committed rows that are neither deleted nor marked.
     rows: BTreeMap<u64, Row>,
     open: Vec<Transaction>,
@@ -72,13 +74,16 @@ impl Table {
             if by_time { "at" } else { "id" },
             rng.u32(1..8),
         );
-        let (rows, open, removed, sessions) = Default::default();
+        let (open, removed, sessions) = Default::default();
+        let ahead = seed.is_multiple_of(3).then_some(Row { id: 1 << 40, at: 0, xmin: 0 });
+        let rows = ahead.map(|row| (row.id, row)).into_iter().collect();
         let (steps_left, is_destructive, counter) = (rng.u32(20..300), !mode.is_empty(), 0);
         Some(Table {
             config,
             rng,
             by_time,
             is_destructive,
+            hides_sequence: seed.is_multiple_of(5),
             rows,
             open,
             counter,
@@ -190,13 +195,18 @@ impl Table {
             above.sort_by_key(|row| self.key(row));
             answer.push(rows(match &sql {
                 sql if sql.contains("to_regclass") => vec![vec![OID]],
+                sql if sql.contains("pg_current_snapshot") => Vec::new(),
                 sql if sql.contains("DESC") => {
+                    above.retain(|row| self.is_passable(sql, row));
                     above.last().map(|it| self.key(it)).into_iter().collect()
                 }
                 sql if sql.contains("pg_locks") => {
                     let counts =
                         |it: &&Transaction| sql.contains("virtualxid") || !it.rows.is_empty();
                     self.open.iter().filter(counts).map(|it| vec![it.at, it.at]).collect()
+                }
+                sql if sql.contains("count(*) FROM") => {
+                    vec![vec![above.iter().filter(|row| *self.key(row) <= *high).count() as u64]]
                 }
                 sql if sql.contains("count(*)") => vec![vec![0]],
                 sql if sql.contains("unnest") => {
@@ -216,6 +226,14 @@ impl Table {
             }));
         }
         Some(PgEvent::Answer(Ok(answer)))
+    }
+
+    /// The conditions of a probe's statement, apart from its lower bound.
+    fn is_passable(&self, sql: &str, row: &Row) -> bool {
+        let is_held = || self.rows.range(row.id + 1..).count() < 100;
+        !(sql.contains("last_value") && row.id > self.counter
+            || sql.contains("OFFSET 100") && is_held()
+            || sql.contains("xact_start") && self.open.iter().any(|it| it.at <= row.at))
     }
 
     fn width(&self) -> usize {
@@ -239,7 +257,10 @@ impl Table {
 
     fn catalog(&self) -> Rows {
         let flags = ["is_table", "may_select", "may_delete", "may_update", "attnotnull"];
-        let flags = [&flags[..], &["is_unique"][..usize::from(!self.by_time)]].concat();
+        let sequence = ["is_increasing", "is_ascending", "readable_sequence"];
+        let sequence =
+            &sequence[..if self.by_time { 0 } else { 3 - usize::from(self.hides_sequence) }];
+        let flags = [&flags[..], sequence, &["is_unique"][..usize::from(!self.by_time)]].concat();
         let names = ["oid", "attname", "typname", "default_value", "key_position", "seqrelid"];
         let oid = OID.to_string();
         let facts = [

@@ -37,6 +37,8 @@ pub(crate) struct PollPlan {
     pub primary_key_column: Option<String>,
     /// The wait after a table is caught up.
     pub poll_interval: Duration,
+    /// How late a row may be. `None`: a default applies where the server gives no proof.
+    pub look_back: Option<Duration>,
     /// Rows of one page.
     pub batch_size: u32,
     /// Rows up to and including this tracking value are not read.
@@ -77,6 +79,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let primary_key_column = column(section, "primary_key_column");
     let processed_column = column(section, "processed_column");
     let poll_interval = section.interval_or("poll_interval", Duration::from_secs(1));
+    let look_back = section.duration("look_back");
     let batch_size = section.count_or("batch_size", MAX_BATCH_SIZE, 20_000);
     let initial_offset = read_initial_offset(section);
     let delete_after_read = section.boolean_or("delete_after_read", false);
@@ -99,6 +102,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         tracking_column,
         primary_key_column,
         poll_interval,
+        look_back,
         batch_size,
         initial_offset,
         custom_query,

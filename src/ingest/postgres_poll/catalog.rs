@@ -5,6 +5,7 @@ use super::columns::excluded_key;
 use super::key::Key;
 use super::progress::Identity;
 use super::sql::table_name;
+use super::tracking::{HELD_ROWS, Rule};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres_cdc::setup::fixes::quoted;
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
@@ -24,6 +25,14 @@ const CLOCKS: &[&str] = &[
 const RANDOM: &[&str] = &["gen_random_uuid()", "uuid_generate_v4()", "uuidv4()"];
 const INCREASING: &str = "set tracking_column to an identity column or a timestamptz DEFAULT now()";
 const NO_CURSOR: &str = "use delete_after_read, processed_column or kind = \"postgres_cdc\"";
+/// What the column `a` of `pg_attribute` is. A probe checks it for the columns of the key.
+pub(super) const DEFINITION: &str =
+    "concat_ws(' ', a.attnum, a.attname, a.atttypid, a.atttypmod, a.attcollation)";
+/// Whether the role can follow the server's log. Aurora has none, and a provider may revoke these.
+const MAY_READ_WAL: &str = "to_regproc('aurora_version') IS NULL AND NOT EXISTS (SELECT FROM \
+     pg_proc WHERE proname IN ('pg_control_checkpoint', 'pg_control_recovery', 'pg_walfile_name', \
+     'pg_current_wal_flush_lsn', 'pg_last_wal_replay_lsn', 'pg_last_wal_receive_lsn') \
+     AND NOT has_function_privilege(oid, 'EXECUTE'))";
 
 /// One row for each column of the table.
 pub(crate) fn query(table: &TableName) -> String {
@@ -40,7 +49,9 @@ pub(crate) fn query(table: &TableName) -> String {
          has_column_privilege(c.oid, -2::int2, 'SELECT') IS FALSE AS hides_xmin, \
          has_table_privilege(c.oid, 'DELETE') AS may_delete, \
          has_column_privilege(c.oid, a.attnum, 'UPDATE') AS may_update, \
-         a.attnum, a.attname, a.atttypid, a.atttypmod, a.attnotnull, \
+         {MAY_READ_WAL} AS may_read_wal, {DEFINITION} AS definition, \
+         a.attnum, a.attname, a.atttypid, a.attcollation, a.attnotnull, \
+         greatest(a.atttypmod, t.typtypmod) AS atttypmod, \
          format_type(a.atttypid, a.atttypmod) AS sql_type, a.attgenerated <> '' AS is_generated, \
          nullif(n.nspname, 'pg_catalog') AS type_schema, b.typname, b.typcategory, \
          (SELECT array_position(i.indkey[0:i.indnkeyatts - 1], a.attnum) FROM pg_index i \
@@ -49,6 +60,7 @@ pub(crate) fn query(table: &TableName) -> String {
           FROM pg_index i WHERE i.indrelid = c.oid AND i.indkey[0] = a.attnum AND i.indisvalid) \
           AS is_unique, \
          pg_get_expr(d.adbin, d.adrelid) AS default_value, s.seqrelid, \
+         s.seqrelid::regclass AS sequence, \
          s.seqincrement > 0 AS is_increasing, CASE WHEN \
           has_sequence_privilege(s.seqrelid, 'SELECT') THEN s.seqrelid::regclass END \
           AS readable_sequence, \
@@ -70,7 +82,7 @@ pub(crate) fn query(table: &TableName) -> String {
 
 /// One row of the answer, read by the names in [`query`].
 #[derive(Clone, Debug)]
-pub(super) struct Column(Vec<(String, String)>);
+pub(super) struct Column(pub Vec<(String, String)>);
 
 impl Column {
     /// `None` for NULL.
@@ -116,6 +128,7 @@ pub(super) struct Layout {
     /// would delete or mark it unsent, so each page looks for them.
     pub may_repeat_keys: bool,
     pub has_custom_query: bool,
+    pub rule: Rule,
 }
 
 impl Layout {
@@ -150,11 +163,12 @@ impl Layout {
         let key: Vec<Column> = [&tracking].into_iter().chain(others).cloned().collect();
         let names = |columns: &[Column]| columns.iter().map(|it| it.name().to_owned()).collect();
         let is_unique = key.iter().any(|column| column.is("is_unique"));
-        let layout = Layout {
+        let mut layout = Layout {
             may_repeat_keys: plan.custom_query.is_some()
                 || tracking.is("has_children")
                 || plan.primary_key_column.is_some() && !is_unique,
             has_custom_query: plan.custom_query.is_some(),
+            rule: Rule::default(),
             table: table.clone(),
             identity: Identity {
                 system_id: tracking.text("system_id").parse().unwrap_or(0),
@@ -170,6 +184,7 @@ impl Layout {
             key,
             columns,
         };
+        layout.rule = Rule::new(plan, &layout, layout.late_commit_hole(plan).is_none());
         layout.refusal(plan).or_else(|| excluded_key(&layout)).map_or(Ok(layout), Err)
     }
 
@@ -225,14 +240,14 @@ impl Layout {
     }
 
     /// The leading columns of a page, which are not part of the message.
-    pub fn hidden_columns(&self, plan: &PollPlan) -> usize {
-        self.key.len() + usize::from(plan.is_destructive()) + usize::from(self.may_repeat_keys)
+    pub fn hidden_columns(&self) -> usize {
+        self.key.len() + usize::from(self.rule.has_xmin) + usize::from(self.may_repeat_keys)
     }
 
     /// The names of the columns of a message. Those of a custom query are taken from a `page`.
     pub fn message_columns(&self, plan: &PollPlan, page: Option<&Rows>) -> Vec<String> {
         match page.filter(|_| plan.custom_query.is_some()) {
-            Some(page) => page.columns.iter().skip(self.hidden_columns(plan)).cloned().collect(),
+            Some(page) => page.columns.iter().skip(self.hidden_columns()).cloned().collect(),
             None => self.columns.iter().map(|column| column.name().to_owned()).collect(),
         }
     }
@@ -285,7 +300,10 @@ impl Layout {
                 Finding::new(Level::Info, "late_commits", found, "", "")
             }
             Some((cause, fix)) => {
-                let found = format!("{table}: a row that commits late can be missed: {cause}");
+                let found = format!(
+                    "{table}: a row that commits late can be missed: {cause}; look_back is {:?}",
+                    self.rule.look_back
+                );
                 Finding::new(Level::Warning, "late_commits", found, "", format!("{fix}{NO_CURSOR}"))
             }
         }];
@@ -301,6 +319,16 @@ impl Layout {
             );
             let fix = format!("unless its writers do, {INCREASING}, or {NO_CURSOR}");
             warn("tracking_order", found, fix);
+        }
+        let is_unreadable = tracking.get("readable_sequence").is_none();
+        if !plan.is_destructive() && tracking.is("is_increasing") && is_unreadable {
+            let found = format!(
+                "the role cannot read the sequence of {:?} of {table}, so over {HELD_ROWS} rows \
+                 that lie ahead of it would hide later ones",
+                tracking.name()
+            );
+            let fix = format!("`GRANT SELECT ON SEQUENCE {} TO <role>`", tracking.text("sequence"));
+            warn("sequence_unreadable", found, fix);
         }
         if !self.is_indexed() && tracking.is("is_table") {
             let found = format!("no index of {table} begins with {:?}", tracking.name());

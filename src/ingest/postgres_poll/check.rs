@@ -2,7 +2,8 @@
 
 use super::catalog::{self, Layout};
 use super::key::Key;
-use super::sql;
+use super::tracking::Limits;
+use super::{probe, sql};
 use crate::config::{PollPlan, TableName};
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
 use crate::pg_wire::ServerError;
@@ -29,7 +30,8 @@ impl<'p> TableCheck<'p> {
     /// An extended query of a probe and a page of no rows, which the server has to accept.
     pub fn trial(&self) -> Vec<u8> {
         let low = self.plan.initial_offset.as_deref().map(|offset| Key::of([offset]));
-        let mut statements = sql::probe(self.plan, &self.layout, low.as_ref());
+        let mut statements =
+            probe::statements((self.plan, &self.layout), low.as_ref(), Limits::default(), None);
         statements.push(sql::page(
             self.plan,
             &self.layout,
@@ -49,7 +51,7 @@ impl<'p> TableCheck<'p> {
         let mut findings = self.layout.findings(self.plan);
         findings.extend(match answer {
             Err(error) => Some(query_failed(&self.layout.table, &error)),
-            Ok(rows) => sql::has_null_keys(&rows).then(|| catalog::null_keys(&self.layout)),
+            Ok(rows) => probe::has_null_keys(&rows).then(|| catalog::null_keys(&self.layout)),
         });
         findings
     }

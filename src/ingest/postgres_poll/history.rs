@@ -30,6 +30,10 @@ pub(super) struct Sequence {
 }
 
 impl Sequence {
+    pub fn last(self) -> Option<i64> {
+        self.last
+    }
+
     /// Reads the values in the order of the fields.
     pub fn parse(values: &[Option<String>]) -> Option<Sequence> {
         let values: &[Option<String>; 4] = values.try_into().ok()?;
@@ -60,6 +64,11 @@ impl History {
     /// Rows up to this value are not read.
     pub fn start(&self) -> Option<&Key> {
         self.start.as_ref()
+    }
+
+    /// The last value of the sequence at the last probe.
+    pub fn last_value(&self) -> Option<i64> {
+        self.sequence?.last
     }
 
     /// The table is started over.

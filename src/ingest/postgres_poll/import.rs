@@ -8,6 +8,7 @@ use super::key::{Key, MAX_KEY_BYTES};
 use super::position_text;
 use super::progress::{FORMAT, SavedTable};
 use crate::config::{PollPlan, TableName};
+use crate::ingest::cursor::SavedCursor;
 use crate::ingest::import::postgres_offsets;
 use crate::statefile::routed::Checkpoint;
 
@@ -35,7 +36,7 @@ pub(crate) fn import(plan: &PollPlan, bytes: &[u8]) -> Result<Checkpoint, String
         parts.push(format!("{table} ({offset})"));
         saved.push(SavedTable {
             name: table.to_string(),
-            floor: Some(floor),
+            cursor: SavedCursor::new(Some(floor), Vec::new()),
             ..SavedTable::default()
         });
     }

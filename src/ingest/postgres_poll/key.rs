@@ -37,6 +37,10 @@ impl Key {
         bytes.extend_from_slice(wire);
     }
 
+    pub fn wire(&self) -> &[u8] {
+        &self.0
+    }
+
     pub fn wire_len(&self) -> usize {
         self.0.len()
     }

@@ -1,11 +1,15 @@
 //! `kind = "postgres_poll"`: reads tables page by page, in the order of a tracking column.
 //!
+//! The cursor follows the rule in [`super::cursor`]. Each pass begins with a [`probe`], for which
+//! [`tracking`] and the [`watermark`] say what is settled. A [`setback`] moves the cursor back.
+//!
 //! One session serves the tables in turn, one request at a time. A [`table`] decides its next
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
 //! [`sql`]. The [`encoder`] turns rows into messages. The [`committer`] deletes or marks them
 //! when they are no longer [`unacked`]. Each request carries its own [`settings`], and a page that
 //! meets back-pressure ends in a [`stall`].
 
+mod audit;
 pub(crate) mod catalog;
 pub(crate) mod check;
 pub(crate) mod columns;
@@ -14,15 +18,20 @@ mod encoder;
 mod history;
 pub(crate) mod import;
 mod key;
+mod origin;
+mod probe;
 mod progress;
 mod scan;
+mod setback;
 pub(crate) mod settings;
 pub(crate) mod sql;
 mod stall;
 mod table;
 #[cfg(test)]
 mod tests;
+mod tracking;
 mod unacked;
+mod watermark;
 
 use std::sync::Arc;
 
@@ -65,6 +74,7 @@ enum Purpose {
     Describe(usize),
     Prepare(usize),
     Probe(usize),
+    Count(usize),
     Page(usize),
 }
 
@@ -98,7 +108,7 @@ impl PostgresPoll {
         saved: Option<&Checkpoint>,
     ) -> Result<PostgresPoll, CheckpointError> {
         let mut saved: Vec<SavedTable> =
-            saved.map(|saved| FORMAT.decode(saved)).transpose()?.unwrap_or_default();
+            saved.map(progress::decode).transpose()?.unwrap_or_default();
         let table = |name: &TableName| {
             let index = saved.iter().position(|table| table.name == name.to_string());
             let entry = index.map(|index| saved.remove(index)).unwrap_or_default();
@@ -107,7 +117,10 @@ impl PostgresPoll {
         let tables: Vec<Table> = plan.tables.iter().map(table).collect();
         saved.truncate(MAX_POLLED_TABLES.saturating_sub(tables.len()));
         // Without its journal a table only repeats rows, and leaves the room to the listed ones.
-        saved.iter_mut().for_each(|table| table.journal.clear());
+        for table in &mut saved {
+            table.cursor.clear_journal();
+            table.versions.clear();
+        }
         let [reading, committing] = PgConnId::pair(feed);
         Ok(PostgresPoll {
             plan,
@@ -139,31 +152,28 @@ impl PostgresPoll {
             let table = &mut self.tables[index];
             // Journals that were saved with fewer tables can exceed their share.
             let room = MAX_JOURNAL_BYTES.saturating_sub(used) + table.progress.journal_len();
-            match table.poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count)) {
+            let (purpose, messages) = match table
+                .poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count))
+            {
                 None => continue,
                 Some(Request::Describe(sql)) => {
-                    self.session.query(cx, Purpose::Describe(index), self.settings.simple(&sql))
+                    self.next_table = index + 1;
+                    return self.session.query(
+                        cx,
+                        Purpose::Describe(index),
+                        self.settings.simple(&sql),
+                    );
                 }
-                Some(Request::Prepare(it)) => self.session.extended_query(
-                    cx,
-                    Purpose::Prepare(index),
-                    self.settings.extended(&it),
-                ),
                 Some(Request::Probe(_) | Request::Page(_)) if !self.check_columns(cx, index) => {
                     continue;
                 }
                 Some(Request::Probe(_)) if !self.check_routing(cx, index) => continue,
-                Some(Request::Probe(it)) => self.session.extended_query(
-                    cx,
-                    Purpose::Probe(index),
-                    self.settings.extended(&it),
-                ),
-                Some(Request::Page(it)) => self.session.extended_query(
-                    cx,
-                    Purpose::Page(index),
-                    self.settings.extended(&it),
-                ),
-            }
+                Some(Request::Prepare(it)) => (Purpose::Prepare(index), it),
+                Some(Request::Probe(it)) => (Purpose::Probe(index), it),
+                Some(Request::Page(it)) => (Purpose::Page(index), it),
+                Some(Request::Count(it)) => (Purpose::Count(index), it),
+            };
+            self.session.extended_query(cx, purpose, self.settings.extended(&messages));
             self.next_table = index + 1;
             return;
         }
@@ -236,6 +246,7 @@ impl PostgresPoll {
                 let finding = check::query_failed(&self.tables[n].name, &error);
                 self.tables[n].handle_finding(cx, &finding);
             }
+            (Some(Purpose::Count(n)), answer) => self.tables[n].handle_count(cx, answer),
             (Some(Purpose::Describe(n)), Ok(rows)) => self.tables[n].handle_description(cx, &rows),
             (Some(Purpose::Prepare(n)), Ok(rows)) => self.tables[n].handle_prepared(cx, &rows),
             (Some(Purpose::Probe(n)), Ok(rows)) => {
@@ -453,7 +464,7 @@ impl Source for PostgresPoll {
     }
 
     fn unsealed(&self) -> Unsealed {
-        let moves_position = self.tables.iter().any(|table| table.progress.has_moved());
+        let moves_position = self.tables.iter().any(|table| table.progress.cursor.has_moved());
         Unsealed { moves_position, ..Unsealed::default() }
     }
 
@@ -461,12 +472,12 @@ impl Source for PostgresPoll {
         if messages > 0 {
             self.stall.handle_messages();
         }
-        self.tables.iter_mut().for_each(|table| table.progress.seal(id));
+        self.tables.iter_mut().for_each(|table| table.progress.cursor.seal(id));
     }
 
     fn acked(&mut self, below: BatchId) {
         for table in &mut self.tables {
-            table.progress.ack(below);
+            table.progress.cursor.ack(below);
             table.take_acked(|_| below);
         }
     }
@@ -493,7 +504,7 @@ impl Source for PostgresPoll {
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
         self.follow_destinations(cx);
         for table in &mut self.tables {
-            table.progress.rewind();
+            table.progress.cursor.rewind();
             table.unacked.clear();
         }
     }

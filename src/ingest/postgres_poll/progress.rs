@@ -1,23 +1,23 @@
 //! How far one table is read, acked, durable and committed, and the checkpoint of all tables.
 //!
-//! A position has two parts. Every row up to the *floor* is sent. The *journal* lists the rows
-//! above the floor that are sent too: by 8 bytes of their id, or in a destructive source by their
-//! key and `xmin`, from their ack until they are deleted or marked. It is a queue of bytes with
-//! absolute offsets.
+//! A table has a [`Cursor`], whose settled key is called the *floor*. A destructive source needs
+//! none. It lists rows by their key and `xmin`, from their ack until they are deleted or marked, in
+//! a queue of bytes with absolute offsets.
 
-use std::collections::VecDeque;
-use std::ops::Range;
-
-use hashbrown::HashSet;
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
 use super::key::Key;
-use crate::ingest::source::{BatchId, CheckpointFormat};
+use super::origin::Origin;
+use crate::ingest::cursor::{Cursor, Entry, SavedCursor};
+use crate::ingest::source::{CheckpointError, CheckpointFormat};
+use crate::statefile::routed::Checkpoint;
 
-pub(super) const FORMAT: CheckpointFormat = CheckpointFormat { kind: "postgres_poll", version: 1 };
+pub(super) const FORMAT: CheckpointFormat = CheckpointFormat { kind: "postgres_poll", version: 2 };
 /// Bytes of all journals. With the keys of every table, a checkpoint stays below its 1 MiB.
 pub(super) const MAX_JOURNAL_BYTES: usize = 512 * 1024;
+/// The longest key with which the range of a count is saved.
+const MAX_COUNTED_KEY_BYTES: usize = 128;
 
 /// What a position refers to. Under another identity it means nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -34,7 +34,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    fn is_destructive(&self) -> bool {
+    pub fn is_destructive(&self) -> bool {
         self.delete_after_read || self.processed_column.is_some()
     }
 }
@@ -44,15 +44,41 @@ impl Identity {
 pub(super) struct SavedTable {
     pub name: String,
     pub identity: Identity,
-    pub floor: Option<Key>,
-    pub journal: Vec<u8>,
+    pub cursor: SavedCursor<Key>,
+    /// The rows that are to be deleted or marked.
+    pub versions: Vec<u8>,
     pub history: History,
+    pub origin: Origin,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Position {
-    floor: Option<Key>,
-    journal: Range<u64>,
+/// A table in version 1: its name, identity, floor, journal and history.
+type TableV1 = (String, Identity, Option<Key>, Vec<u8>, History);
+
+/// Reads a checkpoint of any version.
+pub(super) fn decode(saved: &Checkpoint) -> Result<Vec<SavedTable>, CheckpointError> {
+    if !matches!(saved, Checkpoint::Opaque(saved) if saved.version == 1) {
+        return FORMAT.decode(saved);
+    }
+    let convert = |(name, identity, floor, journal, history): TableV1| {
+        let (versions, ids) =
+            if identity.is_destructive() { (journal, Vec::new()) } else { (Vec::new(), journal) };
+        // An entry gets its value when its row is read again.
+        let entry =
+            |id: &[u8; 8]| Entry { value: i64::MIN, id: u64::from_le_bytes(*id), version: 0 };
+        let cursor = SavedCursor::new(floor, ids.as_chunks().0.iter().map(entry).collect());
+        SavedTable { name, identity, cursor, versions, history, origin: Origin::default() }
+    };
+    let tables: Vec<TableV1> = CheckpointFormat { version: 1, ..FORMAT }.decode(saved)?;
+    Ok(tables.into_iter().map(convert).collect())
+}
+
+/// How far a checkpoint reaches.
+#[derive(Clone, Default)]
+struct Saved {
+    /// The cursor as text.
+    shown: String,
+    /// The offset after its versions.
+    end: u64,
 }
 
 /// The positions of one table.
@@ -60,42 +86,50 @@ struct Position {
 pub(super) struct Progress {
     pub identity: Identity,
     pub history: History,
-    read: Position,
-    acked: Position,
-    /// The position in the last checkpoint, which may not be on disk yet.
-    saving: Position,
-    durable: Position,
-    /// Sealed batches that moved this table and are not acked, with the position at their end.
-    sealed: VecDeque<(BatchId, Position)>,
-    /// The journal from offset `base` on.
-    journal: Vec<u8>,
+    pub origin: Origin,
+    pub cursor: Cursor<Key>,
+    /// The journal's entries have versions, which doubles their size.
+    pub has_versions: bool,
+    /// The acked row versions from offset `base` on.
+    versions: Vec<u8>,
     base: u64,
-    /// The ids in the journal of `read`.
-    sent: HashSet<u64>,
+    /// The last checkpoint, which may not be on disk yet.
+    saving: Saved,
+    durable: Saved,
 }
 
 impl Progress {
-    pub fn restore(SavedTable { identity, floor, journal, history, .. }: SavedTable) -> Progress {
-        let acked = Position { floor, journal: 0..journal.len() as u64 };
-        let (saving, durable) = (acked.clone(), acked.clone());
+    pub fn restore(saved: SavedTable) -> Progress {
+        let SavedTable { identity, cursor, versions, history, origin, .. } = saved;
+        let cursor = Cursor::restore(cursor);
         let mut progress =
-            Progress { identity, history, acked, saving, durable, journal, ..Progress::default() };
-        progress.rewind();
+            Progress { identity, history, origin, cursor, versions, ..Progress::default() };
+        progress.saving = progress.acked();
+        progress.handle_saved();
         progress
     }
 
     /// The acked position.
     pub fn save(&mut self, name: String) -> SavedTable {
-        self.saving.clone_from(&self.acked);
-        let (identity, floor) = (self.identity.clone(), self.acked.floor.clone());
-        let (journal, history) = (self.slice(&self.acked.journal).to_vec(), self.history.clone());
-        SavedTable { name, identity, floor, journal, history }
+        self.saving = self.acked();
+        let mut cursor = self.cursor.save();
+        cursor.shorten(|key| key.wire_len() > MAX_COUNTED_KEY_BYTES);
+        let (identity, versions) = (self.identity.clone(), self.versions.clone());
+        let (history, origin) = (self.history.clone(), self.origin.clone());
+        SavedTable { name, identity, cursor, versions, history, origin }
+    }
+
+    fn acked(&self) -> Saved {
+        let (floor, rows) = self.cursor.acked();
+        let floor = floor.map_or("start".into(), |key| format!("({})", key.texts().join(", ")));
+        let shown = if rows == 0 { floor } else { format!("{floor} + {rows} rows") };
+        Saved { shown, end: self.versions_end() }
     }
 
     /// Records the table's identity at its first lookup. An imported offset is kept, unless the
     /// source deletes or marks rows: such a source starts from the first remaining row.
     pub fn adopt(&mut self, identity: Identity) {
-        if self.floor().is_some() && !identity.is_destructive() {
+        if self.cursor.settled().is_some() && !identity.is_destructive() {
             self.identity = identity;
         } else {
             self.reset(identity);
@@ -104,89 +138,46 @@ impl Progress {
 
     /// Starts over under another identity.
     pub fn reset(&mut self, identity: Identity) {
-        let base = self.journal_end();
-        let read = Position { floor: None, journal: base..base };
-        let [acked, saving, durable] = [(); 3].map(|()| read.clone());
-        let (history, empty) = (std::mem::take(&mut self.history), Progress::default());
-        *self = Progress { identity, history, read, acked, saving, durable, base, ..empty };
+        self.trim(self.versions_end());
+        self.identity = identity;
+        self.origin.reset();
+        self.go_back(None);
     }
 
-    pub fn floor(&self) -> Option<&Key> {
-        self.read.floor.as_ref()
+    /// Reads the rows above `value` again, and those above the acked floor.
+    pub fn go_back(&mut self, value: Option<i64>) {
+        let value = value.min(self.cursor.acked().0.and_then(Key::number));
+        let start = self.history.start().and_then(Key::number);
+        let floor = value.filter(|_| value > start).map(|it| Key::imported(&it.to_string()));
+        self.cursor = Cursor::restore(SavedCursor::new(floor, Vec::new()));
+        self.saving = self.acked();
+        self.handle_saved();
     }
 
     /// The floor, or else `initial_offset`.
     pub fn low(&self) -> Option<&Key> {
-        self.floor().or(self.history.start())
+        self.cursor.settled().or(self.history.start())
     }
 
+    pub fn versions_end(&self) -> u64 {
+        self.base + self.versions.len() as u64
+    }
+
+    /// The bytes of a checkpoint that one entry of the journal takes at most.
     #[inline]
-    pub fn floor_mut(&mut self) -> &mut Option<Key> {
-        &mut self.read.floor
+    pub fn entry_bytes(&self) -> usize {
+        if self.has_versions { 16 } else { 8 }
     }
 
-    pub fn journal_end(&self) -> u64 {
-        self.read.journal.end
-    }
-
-    /// Bytes of the journal at the read position.
+    /// Bytes of the journal, or of the row versions.
     #[inline]
     pub fn journal_len(&self) -> usize {
-        self.slice(&self.read.journal).len()
-    }
-
-    #[inline]
-    pub fn is_sent(&self, id: u128) -> bool {
-        !self.sent.is_empty() && self.sent.contains(&(id as u64))
-    }
-
-    /// Records a row above the floor.
-    pub fn record_id(&mut self, id: u128) {
-        self.sent.insert(id as u64);
-        self.record(&(id as u64).to_le_bytes());
+        self.versions.len() + self.cursor.journal_len() * self.entry_bytes()
     }
 
     /// Records row versions that their destination has acked.
     pub fn record_acked(&mut self, versions: &[u8]) {
-        self.record(versions);
-        self.acked.journal.end = self.read.journal.end;
-    }
-
-    fn record(&mut self, entry: &[u8]) {
-        self.journal.extend_from_slice(entry);
-        self.read.journal.end += entry.len() as u64;
-    }
-
-    /// Forgets the ids before this offset, because the floor has passed their rows.
-    pub fn forget_ids(&mut self, until: u64) {
-        let passed: Vec<u64> = ids(self.slice(&(self.read.journal.start..until))).collect();
-        for id in &passed {
-            self.sent.remove(id);
-        }
-        self.read.journal.start = until;
-    }
-
-    /// The read position differs from that of the last batch.
-    pub fn has_moved(&self) -> bool {
-        self.read != *self.sealed.back().map_or(&self.acked, |(_, position)| position)
-    }
-
-    /// Everything that was read is acked.
-    pub fn is_acked(&self) -> bool {
-        self.read == self.acked
-    }
-
-    pub fn seal(&mut self, id: BatchId) {
-        if self.has_moved() {
-            self.sealed.push_back((id, self.read.clone()));
-        }
-    }
-
-    pub fn ack(&mut self, below: BatchId) {
-        while let Some((_, position)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
-            self.acked = position;
-        }
-        self.trim(self.acked.journal.start);
+        self.versions.extend_from_slice(versions);
     }
 
     pub fn handle_saved(&mut self) {
@@ -195,53 +186,24 @@ impl Progress {
 
     /// The row versions that may be deleted or marked, and the offset after them.
     pub fn committable(&self) -> Option<(&[u8], u64)> {
-        let versions = self.slice(&self.durable.journal);
-        (self.identity.is_destructive() && !versions.is_empty())
-            .then_some((versions, self.durable.journal.end))
+        let versions = &self.versions[..self.durable.end.saturating_sub(self.base) as usize];
+        (!versions.is_empty()).then_some((versions, self.durable.end))
     }
 
-    /// Drops the journal before this offset.
+    /// Drops the row versions before this offset.
     pub fn trim(&mut self, until: u64) {
-        self.journal.drain(..until.saturating_sub(self.base) as usize);
+        self.versions.drain(..until.saturating_sub(self.base) as usize);
         self.base = self.base.max(until);
-    }
-
-    /// Goes back to the acked position.
-    pub fn rewind(&mut self) {
-        self.sealed.clear();
-        self.read = self.acked.clone();
-        self.journal.truncate((self.read.journal.end - self.base) as usize);
-        if !self.identity.is_destructive() {
-            self.sent = ids(self.slice(&self.read.journal)).collect();
-        }
     }
 
     /// The acked and the durable position as text.
     pub fn describe(&self) -> [String; 2] {
-        [&self.acked, &self.durable].map(|position| {
-            let floor = position.floor.as_ref().map(|key| format!("({})", key.texts().join(", ")));
-            let journal = self.slice(&position.journal);
-            match (self.identity.is_destructive(), floor.unwrap_or_else(|| "start".into())) {
-                (true, _) if journal.is_empty() => "committed".into(),
-                (true, _) => "commit pending".into(),
-                (false, floor) if position.journal.is_empty() => floor,
-                (false, floor) => {
-                    format!(
-                        "{floor} + {} rows",
-                        (position.journal.end - position.journal.start) / 8
-                    )
-                }
+        [self.acked(), self.durable.clone()].map(|Saved { shown, end }| {
+            match self.identity.is_destructive() {
+                true if end <= self.base => "committed".into(),
+                true => "commit pending".into(),
+                false => shown,
             }
         })
     }
-
-    /// The part of `range` that is not trimmed.
-    fn slice(&self, range: &Range<u64>) -> &[u8] {
-        let index = |offset: u64| offset.saturating_sub(self.base) as usize;
-        &self.journal[index(range.start)..index(range.end)]
-    }
-}
-
-fn ids(journal: &[u8]) -> impl Iterator<Item = u64> {
-    journal.as_chunks().0.iter().map(|id| u64::from_le_bytes(*id))
 }

@@ -7,7 +7,7 @@ use super::key::Key;
 use super::settings;
 use crate::config::{PollPlan, QueryToken, TableName};
 use crate::pg_wire::data_row::Values;
-use crate::pg_wire::query::{self, Rows, quote_identifier, quote_literal};
+use crate::pg_wire::query::{self, quote_identifier, quote_literal};
 use crate::time::UnixMicros;
 
 /// The portal of a page. The driver reads the rows of a named portal against credits.
@@ -21,7 +21,6 @@ pub(crate) const REWRITTEN: &str = "tidegate_rewritten";
 /// The row version of `t` is written by this transaction or one of its subtransactions.
 const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
      THEN txid_status(txid_current_if_assigned() - age(t.xmin)) = 'in progress' END";
-const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
 
 /// What a statement does, which decides the settings that it runs under.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -37,18 +36,18 @@ enum Kind {
 /// One statement with its parameters.
 #[derive(Default)]
 pub(crate) struct Statement {
-    sql: String,
+    pub(super) sql: String,
     parameters: Vec<String>,
     kind: Kind,
 }
 
 impl Statement {
-    fn plain(sql: String) -> Statement {
+    pub(super) fn plain(sql: String) -> Statement {
         Statement { sql, ..Statement::default() }
     }
 
     /// Adds a parameter and returns its placeholder.
-    fn bind(&mut self, value: String) -> String {
+    pub(super) fn bind(&mut self, value: String) -> String {
         self.parameters.push(value);
         format!("${}", self.parameters.len())
     }
@@ -104,20 +103,20 @@ pub(super) fn table_name(table: &TableName) -> String {
 }
 
 /// A column of the table with the alias `t`.
-fn column(column: &Column) -> String {
+pub(super) fn column(column: &Column) -> String {
     format!("t.{}", quote_identifier(column.name()))
 }
 
 /// The expressions that order rows. The operators of an extension's string type such as `citext`
 /// are not on the search path, so it is both compared and sorted as text.
-fn order(layout: &Layout) -> Vec<String> {
+pub(super) fn order(layout: &Layout) -> Vec<String> {
     let is_foreign = |it: &Column| it.text("typcategory") == "S" && it.get("type_schema").is_some();
     let cast = |it: &Column| if is_foreign(it) { "::text" } else { "" };
     layout.key.iter().map(|it| format!("{}{}", column(it), cast(it))).collect()
 }
 
 /// The WHERE clause for the rows above `low` that are still to be read.
-fn unread(statement: &mut Statement, layout: &Layout, low: Option<&Key>) -> String {
+pub(super) fn unread(statement: &mut Statement, layout: &Layout, low: Option<&Key>) -> String {
     let mut terms: Vec<String> =
         layout.key.iter().map(|it| format!("{} IS NOT NULL", column(it))).collect();
     terms.extend(layout.processed.as_ref().map(unprocessed));
@@ -128,33 +127,11 @@ fn unread(statement: &mut Statement, layout: &Layout, low: Option<&Key>) -> Stri
 }
 
 /// Prefers the form that matches a partial index `WHERE NOT processed`.
-fn unprocessed(processed: &Column) -> String {
+pub(super) fn unprocessed(processed: &Column) -> String {
     match processed.is("attnotnull") {
         true => format!("NOT {}", column(processed)),
         false => format!("{} IS NOT TRUE", column(processed)),
     }
-}
-
-fn is_rounded_time(tracking: &Column) -> bool {
-    tracking.text("typname") == "timestamptz"
-        && tracking.number("atttypmod").is_some_and(|digits| digits < 6)
-}
-
-/// For how many milliseconds a probe can overlook a new row: the rounding of its time, and the
-/// margin of [`not_in_the_future`].
-pub(super) fn probe_delay_ms(layout: &Layout) -> u64 {
-    if is_rounded_time(layout.tracking()) { 1500 } else { 0 }
-}
-
-/// Keeps a horizon below the times that later transactions will write.
-fn not_in_the_future(tracking: &Column) -> String {
-    let bound = match tracking.text("typname") {
-        _ if is_rounded_time(tracking) => "<= now() - interval '1 second'",
-        "timestamptz" => "<= now()",
-        "timestamp" | "date" => "< 'infinity'",
-        _ => return String::new(),
-    };
-    format!(" AND {} {bound}", column(tracking))
 }
 
 /// The value of `text` in the type of the tracking column.
@@ -164,94 +141,16 @@ pub(super) fn resolve(layout: &Layout, text: &str) -> Statement {
     Statement { sql, parameters: vec![text.to_owned()], kind: Kind::Resolve }
 }
 
-/// Further columns with the state of an increasing sequence. `pg_sequence_last_value` would take
-/// the lock by which a probe recognizes a writer.
-fn sequence_state(layout: &Layout) -> Option<String> {
-    let (tracking, oid) = (layout.tracking(), layout.identity.oid);
-    let sequence = layout.sequence().filter(|_| tracking.is("is_increasing"))?;
-    let select = |name| format!("(SELECT last_value::numeric - (NOT is_called)::int FROM {name})");
-    let last = tracking.get("readable_sequence").map_or_else(|| "NULL".into(), select);
-    Some(format!(
-        ", {last}, pg_relation_filenode({oid}::oid), pg_relation_filenode({sequence}::oid), \
-         (SELECT atttypid FROM pg_attribute WHERE attrelid = {oid}::oid AND attnum = {})",
-        tracking.number("attnum")?
-    ))
-}
-
-/// Three statements: the table's OID, whether a key is NULL, and the state of the sequence; the
-/// greatest key above `low`; and, for a source with a cursor, the transactions open after that.
-pub(super) fn probe(plan: &PollPlan, layout: &Layout, low: Option<&Key>) -> Vec<Statement> {
-    let table = table_name(&layout.table);
-    let nullable = layout.key.iter().filter(|it| !it.is("attnotnull"));
-    let pending = layout.processed.as_ref().map_or("true".into(), unprocessed);
-    let exists = |it| {
-        format!(" OR EXISTS (SELECT FROM {table} t WHERE {} IS NULL AND {pending})", column(it))
-    };
-    let has_nulls: String = nullable.map(exists).collect();
-    let (name, sequence) = (quote_literal(&table), sequence_state(layout).unwrap_or_default());
-    // Locks the table before its sequence, in the order of DROP TABLE and TRUNCATE.
-    let lock = format!("EXISTS (SELECT FROM {table} WHERE false)");
-    let oid = if_same_columns(layout, format!("to_regclass({name})::oid"));
-    let facts = format!("SELECT {oid}, {lock}{has_nulls}{sequence}");
-    let mut newest = Statement::default();
-    let mut filter = unread(&mut newest, layout, low);
-    if !plan.is_destructive() {
-        filter += &not_in_the_future(layout.tracking());
-    }
-    let (key, descending) = (order(layout).join(", "), order(layout).join(" DESC, "));
-    newest.sql = format!("SELECT {key} FROM {table} t {filter} ORDER BY {descending} DESC LIMIT 1");
-    let open = (!plan.is_destructive()).then(|| Statement::plain(open_transactions(layout)));
-    [Statement::plain(facts), newest].into_iter().chain(open).collect()
-}
-
-/// A page that names its columns does not show that the table has got others. For such a table the
-/// `oid` becomes NULL then, so that it is described again.
-fn if_same_columns(layout: &Layout, oid: String) -> String {
-    if layout.filter.is_empty() {
-        return oid;
-    }
-    let names: Vec<String> = layout.columns.iter().map(|it| quote_literal(it.name())).collect();
-    format!(
-        "CASE WHEN ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = {oid} \
-         AND attnum > 0 AND NOT attisdropped ORDER BY attnum) = ARRAY[{}] THEN {oid} END",
-        names.join(", ")
-    )
-}
-
-/// Reads the first answer of a [`probe`].
-pub(super) fn has_null_keys(answer: &[Rows]) -> bool {
-    answer.first().and_then(|facts| facts.rows.first()?.get(1)?.as_deref()) == Some("t")
-}
-
-/// The transactions that may hold a tracking value. With a sequence, those are its users and the
-/// table's writers. Otherwise any transaction of a user in this database may write its `now()`.
-fn open_transactions(layout: &Layout) -> String {
-    let writes = format!("l.mode = 'RowExclusiveLock' AND l.database = {THIS_DATABASE}");
-    let condition = match layout.sequence() {
-        Some(sequence) => {
-            format!("{writes} AND l.relation IN ({}, {sequence})", layout.identity.oid)
-        }
-        None => format!(
-            "l.pid IS NULL AND {writes} OR l.locktype = 'virtualxid' AND l.mode = 'ExclusiveLock' \
-             AND l.pid <> pg_backend_pid() AND NOT EXISTS (SELECT FROM pg_stat_get_activity(NULL) \
-             a WHERE a.pid = l.pid AND (a.datid IS DISTINCT FROM {THIS_DATABASE} \
-             OR a.usesysid IS NULL OR a.application_name = 'pg_dump'))"
-        ),
-    };
-    format!("SELECT DISTINCT l.virtualtransaction, l.pid FROM pg_locks l WHERE {condition}")
-}
-
-/// Up to `limit` rows above `low` and up to `high`. Each begins with its key; in a destructive
-/// source, its `xmin`; and where keys may repeat, whether another row has this one. The columns of
-/// the message follow.
-pub(super) fn page(
-    plan: &PollPlan,
-    layout: &Layout,
+/// The FROM and WHERE clauses for the rows above `low` and up to `high`, and the alias of their
+/// values.
+fn range(
+    query: &mut Statement,
+    (plan, layout): (&PollPlan, &Layout),
     (low, high): (Option<&Key>, Option<&Key>),
-    (limit, now): (u32, UnixMicros),
-) -> Statement {
-    let (mut page, table, order) = (Statement::default(), table_name(&layout.table), order(layout));
-    let custom = plan.custom_query.as_ref().map(|it| custom(&mut page, it, layout, low, now));
+    now: UnixMicros,
+) -> (String, &'static str) {
+    let table = table_name(&layout.table);
+    let custom = plan.custom_query.as_ref().map(|it| custom(query, it, layout, low, now));
     let (from, row) = match custom {
         None => (format!("{table} t"), "t"),
         Some(query) if !plan.is_destructive() => (format!("({query}) t"), "t"),
@@ -261,11 +160,38 @@ pub(super) fn page(
             (format!("({query}) q JOIN {table} t USING ({})", key.join(", ")), "q")
         }
     };
-    let mut filter = unread(&mut page, layout, low);
+    let mut filter = unread(query, layout, low);
     if let Some(high) = high {
-        filter += &format!(" AND {}", page.compare(&order, "<=", high));
+        filter += &format!(" AND {}", query.compare(&order(layout), "<=", high));
     }
-    let (key, xmin) = (order.join(", "), if plan.is_destructive() { ", t.xmin" } else { "" });
+    (format!("FROM {from} {filter}"), row)
+}
+
+/// Counts the rows that pages would return between these bounds.
+pub(super) fn count(
+    plan: &PollPlan,
+    layout: &Layout,
+    bounds: (Option<&Key>, Option<&Key>),
+    now: UnixMicros,
+) -> Statement {
+    let mut count = Statement::default();
+    let (rows, _) = range(&mut count, (plan, layout), bounds, now);
+    Statement { sql: format!("SELECT count(*) {rows}"), ..count }
+}
+
+/// Up to `limit` rows above `low` and up to `high`. Each begins with its key; where versions
+/// count, its `xmin`; and where keys may repeat, whether another row has this one. The columns of
+/// the message follow.
+pub(super) fn page(
+    plan: &PollPlan,
+    layout: &Layout,
+    bounds: (Option<&Key>, Option<&Key>),
+    (limit, now): (u32, UnixMicros),
+) -> Statement {
+    let mut page = Statement::default();
+    let (rows, row) = range(&mut page, (plan, layout), bounds, now);
+    let (key, xmin) =
+        (order(layout).join(", "), if layout.rule.has_xmin { ", t.xmin" } else { "" });
     let repeats =
         layout.may_repeat_keys.then(|| format!(", count(*) OVER (PARTITION BY {key}) > 1"));
     let head = format!("{key}{xmin}{}", repeats.unwrap_or_default());
@@ -275,7 +201,7 @@ pub(super) fn page(
         let sent = layout.columns.iter().filter(|it| layout.filter.sends(it.name()));
         sent.map(column).collect::<Vec<_>>().join(", ")
     };
-    page.sql = format!("SELECT {head}, {values} FROM {from} {filter} ORDER BY {key} LIMIT {limit}");
+    page.sql = format!("SELECT {head}, {values} {rows} ORDER BY {key} LIMIT {limit}");
     page
 }
 

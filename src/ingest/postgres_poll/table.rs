@@ -8,21 +8,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::audit::{self, Audit};
 use super::catalog::{self, Layout};
 use super::columns;
 use super::encoder::{PageRow, RowEncoder, protocol};
-use super::history::Sequence;
 use super::key::{Key, MAX_KEY_BYTES, RowIds};
-use super::progress::{Identity, Progress, SavedTable};
-use super::scan::{Scan, Transaction};
+use super::probe::{self, Probe};
+use super::progress::{Progress, SavedTable};
+use super::scan::Scan;
+use super::setback::{self, Setback};
 use super::sql;
+use super::tracking::{Limits, Rule};
 use super::unacked::Unacked;
+use super::watermark::Watermark;
 use crate::config::{PollPlan, TableName};
 use crate::fanout::destinations::DestId;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
 use crate::ingest::source::{BatchId, SourceError};
+use crate::pg_wire::ServerError;
 use crate::pg_wire::data_row::{self, Values};
 use crate::pg_wire::query::Rows;
 use crate::status::reason::{self, Reason};
@@ -38,6 +43,8 @@ pub(super) enum Request {
     Prepare(Vec<u8>),
     Probe(Vec<u8>),
     Page(Vec<u8>),
+    /// Counts the rows behind the floor.
+    Count(Vec<u8>),
 }
 
 /// The page that is being read.
@@ -52,6 +59,8 @@ struct Page {
     moves_floor: bool,
     /// Bytes that the journal may have.
     journal_limit: usize,
+    /// The version of a large row, whose values are no longer at hand.
+    version: Option<u64>,
 }
 
 /// One polled table.
@@ -73,6 +82,14 @@ pub(super) struct Table {
     findings: Vec<Finding>,
     encoder: Option<RowEncoder>,
     scan: Scan,
+    watermark: Watermark,
+    audit: Audit,
+    /// The journal was full at the last probe.
+    is_full: bool,
+    /// Rows were appended since the last probe.
+    has_sent: bool,
+    /// See [`Limits::ignores_sequence`].
+    ignores_sequence: bool,
     /// The rows that were appended since the last probe, while its pages are read.
     pass: Option<u64>,
     pass_began_at: Millis,
@@ -102,6 +119,11 @@ impl Table {
             findings: Vec::new(),
             encoder: None,
             scan: Scan::default(),
+            watermark: Watermark::new(&Rule::default()),
+            audit: Audit::default(),
+            is_full: false,
+            has_sent: false,
+            ignores_sequence: false,
             pass: None,
             pass_began_at: Millis(0),
             probed_at: None,
@@ -142,7 +164,7 @@ impl Table {
                 let by_index = is_backlog && sql::can_follow_index(plan, layout);
                 self.page = Page { moves_floor, journal_limit, ..Page::default() };
                 self.blocked_since = None;
-                let range = (self.scan.cursor.as_ref().or(floor), self.scan.target());
+                let range = (self.scan.cursor().or(floor), self.scan.target());
                 let page = sql::page(plan, layout, range, (plan.batch_size, now.wall));
                 return Some(Request::Page(page.into_page(layout, by_index)));
             }
@@ -156,26 +178,40 @@ impl Table {
         if is_destructive && journal_len > 0 {
             return None;
         }
+        if let Some(count) =
+            self.audit.poll_count(now, (plan, layout), &mut self.progress, journal_limit)
+        {
+            return Some(Request::Count(sql::encode(layout, &[count])));
+        }
         self.unacked.begin_pass();
-        self.pass_began_at = now.mono;
-        self.probed_at = now.mono.0.checked_sub(sql::probe_delay_ms(layout)).map(Millis);
-        Some(Request::Probe(sql::encode(
-            layout,
-            &sql::probe(plan, layout, self.scan.newest().or(floor)),
-        )))
+        (self.pass_began_at, self.is_full) = (now.mono, journal_len >= journal_limit);
+        self.probed_at = now.mono.0.checked_sub(layout.rule.delay_ms()).map(Millis);
+        let is_first =
+            self.scan.is_new() && journal_len == 0 && self.progress.cursor.settled().is_none();
+        let limits = Limits {
+            aged: self.watermark.aged(),
+            is_full: self.is_full,
+            recent_rows: is_first.then(|| journal_limit / self.progress.entry_bytes() / 2),
+            ignores_sequence: self.ignores_sequence,
+        };
+        let floor = self.progress.low();
+        let backlog = (self.scan.is_new() || self.is_full).then_some(floor);
+        let probe =
+            probe::statements((plan, layout), self.scan.newest().or(floor), limits, backlog);
+        Some(Request::Probe(sql::encode(layout, &probe)))
     }
 
     /// Moves acked rows to the journal while that has room, and returns whether there were any. A
     /// destination that recovers can ack more rows than fit.
     pub fn take_acked(&mut self, delivered_below: impl Fn(DestId) -> BatchId) -> bool {
         let Table { unacked, progress, page, .. } = self;
-        let before = progress.journal_end();
+        let before = progress.versions_end();
         unacked.take_acked(delivered_below, |versions| {
             let used = progress.journal_len();
             let fits = used == 0 || used + versions.len() <= page.journal_limit;
             fits.then(|| progress.record_acked(versions)).is_some()
         });
-        progress.journal_end() != before
+        progress.versions_end() != before
     }
 
     pub fn handle_finding(&mut self, cx: &mut SourceCtx<'_>, finding: &Finding) {
@@ -201,23 +237,19 @@ impl Table {
         for finding in findings.iter().filter(|finding| !self.findings.contains(finding)) {
             log(cx, finding);
         }
-        let (old, new) = (&self.progress.identity, layout.identity.clone());
-        if old.oid == 0 {
-            self.progress.adopt(new);
-        } else if *old != new {
-            let cause = if (old.system_id, old.database) != (new.system_id, new.database) {
-                "it is on another server or in another database"
-            } else if old.oid != new.oid {
-                "it was created again"
-            } else {
-                "its tracking column, its key or the handling of read rows changed"
-            };
-            if old.key_columns.first() != new.key_columns.first() {
-                self.progress.history.forget_start();
-            }
-            self.start_over(cx, new, cause);
+        if self.layout.as_ref().is_none_or(|old| old.rule != layout.rule) {
+            self.restart();
+            self.watermark = Watermark::new(&layout.rule);
         }
+        self.progress.has_versions = layout.rule.has_versions;
+        if let Some(cause) = setback::by_definition(&mut self.progress, &layout, cx.now.wall) {
+            self.start_over(cx, &layout, cause);
+        }
+        let start = self.progress.history.start().cloned();
         let needs_start = self.progress.history.needs_start(self.plan.initial_offset.as_deref());
+        if needs_start || start.as_ref() != self.progress.history.start() {
+            self.progress.cursor.restart_count();
+        }
         let is_plain = self.plan.custom_query.is_none();
         if is_plain {
             self.columns = Some(layout.message_columns(&self.plan, None));
@@ -227,15 +259,21 @@ impl Table {
     }
 
     /// Forgets the position. The rows that follow get new ids.
-    fn start_over(&mut self, cx: &mut SourceCtx<'_>, identity: Identity, cause: &str) {
+    fn start_over(&mut self, cx: &mut SourceCtx<'_>, layout: &Layout, cause: &str) {
         let (name, history) = (&self.name, &mut self.progress.history);
         let is_unresolved = history.needs_start(self.plan.initial_offset.as_deref());
         let has_start = is_unresolved || history.start().is_some();
         let start = if has_start { "initial_offset" } else { "its start" };
         cx.warn(format!("position_reset: {name} is read from {start}, because {cause}"));
         history.reset();
+        self.progress.reset(layout.identity.clone());
+        self.follow_setback(cx, &layout.rule);
+    }
+
+    /// The position has moved back.
+    fn follow_setback(&mut self, cx: &mut SourceCtx<'_>, rule: &Rule) {
         self.restart();
-        self.progress.reset(identity);
+        (self.watermark, self.ignores_sequence) = (Watermark::new(rule), false);
         self.unacked.clear();
         cx.request(Action::NewEpoch);
         cx.request(Action::SaveNow);
@@ -261,41 +299,43 @@ impl Table {
     }
 
     pub fn handle_probe(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
-        let rows = |statement: usize| answer.get(statement).map_or(&[][..], |it| &it.rows[..]);
-        let oid = rows(0).first().and_then(|facts| facts.first()?.as_deref()?.parse().ok());
         let Some(layout) = &self.layout else { return };
-        if oid != Some(layout.identity.oid) {
+        let probe = Probe::parse(layout, answer);
+        if probe.oid != Some(layout.identity.oid) {
             return self.restart();
         }
-        let sequence = rows(0).first().and_then(|facts| Sequence::parse(facts.get(2..)?));
-        let cursor = self.scan.newest().or(self.progress.low()).and_then(Key::number);
-        // Without `initial_offset` a destructive source reads the whole table in each pass.
-        let has_bound = !self.plan.is_destructive() || self.progress.low().is_some();
-        if sequence.is_some_and(|it| has_bound && self.progress.history.is_set_back(it, cursor)) {
-            let identity = layout.identity.clone();
-            return self.start_over(
-                cx,
-                identity,
-                "the sequence of its tracking column was set back",
-            );
+        let keys = [&probe.horizon, &probe.top, &probe.old].into_iter().flatten();
+        if let Some(bytes) = keys.map(Key::wire_len).max().filter(|bytes| *bytes > MAX_KEY_BYTES) {
+            return self.handle_error(cx, (reason::TABLE_UNREADABLE, long_key(&self.name, bytes)));
         }
-        let had_null_keys = std::mem::replace(&mut self.has_null_keys, sql::has_null_keys(answer));
+        let seen = (&self.scan, std::mem::take(&mut self.has_sent), cx.now.wall);
+        match setback::by_probe(&mut self.progress, layout, &probe, seen) {
+            None => {}
+            Some(Setback::StartOver(cause)) => return self.start_over(cx, &layout.clone(), cause),
+            Some(Setback::GoBack(value, cause)) => {
+                self.progress.go_back(value);
+                let (name, [position, _]) = (&self.name, self.progress.describe());
+                cx.warn(format!("position_reset: {name} is read from {position}, because {cause}"));
+                return self.follow_setback(cx, &layout.rule.clone());
+            }
+        }
+        let had_null_keys = std::mem::replace(&mut self.has_null_keys, probe.has_null_keys);
         if self.has_null_keys && !had_null_keys {
             log(cx, &catalog::null_keys(layout));
         }
-        let newest = rows(1).first().map(|row| Key::of(row.iter().flatten().map(String::as_str)));
-        if let Some(key) = newest.as_ref().filter(|key| key.wire_len() > MAX_KEY_BYTES) {
-            let detail = long_key(&self.name, key.wire_len());
-            return self.handle_error(cx, (reason::TABLE_UNREADABLE, detail));
-        }
-        let transaction = |row: &Vec<Option<String>>| {
-            Some(Transaction { virtual_id: row.first()?.clone()?, pid: row.get(1)?.clone() })
-        };
-        let open: Vec<Transaction> = rows(2).iter().filter_map(transaction).collect();
-        let awaits_probe = layout.sequence().is_none() && !self.plan.is_destructive();
-        self.scan.handle_probe(newest, &open, awaits_probe);
+        let is_held = self.is_full && self.scan.newest().is_none();
+        self.ignores_sequence = (self.ignores_sequence || is_held)
+            && setback::is_sequence_unused(&self.progress, &probe);
+        self.watermark.handle_probe(cx.now.mono, &probe, self.is_full);
+        self.scan.handle_probe(cx.now, layout, probe);
         self.pass = Some(0);
         self.end_pass_if_done(cx.now.mono);
+    }
+
+    pub fn handle_count(&mut self, cx: &mut SourceCtx<'_>, answer: Result<Vec<Rows>, ServerError>) {
+        if self.audit.handle_count(cx, (&self.name, &mut self.progress.cursor), answer) {
+            self.restart();
+        }
     }
 
     /// Takes the RowDescription of a page.
@@ -308,7 +348,7 @@ impl Table {
         // The lists were checked against the columns that a custom query had before.
         let is_unchecked = self.plan.custom_query.is_some() && !layout.filter.is_empty() && {
             let fields = data_row::fields(body).map_err(protocol)?;
-            let names = fields.iter().skip(layout.hidden_columns(&self.plan)).map(|it| it.name);
+            let names = fields.iter().skip(layout.hidden_columns()).map(|it| it.name);
             !names.eq(self.columns.iter().flatten().map(String::as_str))
         };
         let encoder = match &mut self.encoder {
@@ -319,7 +359,7 @@ impl Table {
                 return Ok(());
             }
             _ => {
-                let (name, fields) = (&self.name, (body, layout.hidden_columns(&self.plan)));
+                let (name, fields) = (&self.name, (body, layout.hidden_columns()));
                 let ids = RowIds::new(&name.schema, &name.name, self.progress.history.resets);
                 self.encoder.insert(RowEncoder::new(
                     &self.plan,
@@ -343,7 +383,9 @@ impl Table {
         body: &[u8],
         unread: Option<u32>,
     ) -> Result<(), SourceError> {
-        let Table { page, progress, unacked, .. } = self;
+        let Table { page, progress, unacked, layout: Some(layout), .. } = self else {
+            return Ok(());
+        };
         page.is_cut |= !page.moves_floor
             && progress.journal_len() + unacked.awaited_bytes() >= page.journal_limit;
         if page.is_cut {
@@ -355,32 +397,43 @@ impl Table {
         let mut values = Values::new(wire);
         let key = values.split_off(progress.identity.key_columns.len());
         let key = key.filter(|key| key.len() <= MAX_KEY_BYTES);
-        let Some((key, xmin)) = key.zip(values.split_off(usize::from(is_destructive))) else {
+        let Some((key, xmin)) = key.zip(values.split_off(usize::from(layout.rule.has_xmin))) else {
             let size = unread.map_or(wire.len(), |size| size as usize);
             let detail = long_key(&self.name, size);
             return Err(SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail));
         };
-        let may_repeat = self.layout.as_ref().is_some_and(|layout| layout.may_repeat_keys);
-        if may_repeat && values.next().flatten() == Some(b"t") {
+        if layout.may_repeat_keys && values.next().flatten() == Some(b"t") {
             Key::set(&mut page.repeated_key, key);
             page.is_cut = true;
             return Ok(());
         }
-        let version = &wire[..key.len() + xmin.len()];
-        let id = encoder.ids.id(version);
+        let version = &wire[..key.len() + if is_destructive { xmin.len() } else { 0 }];
+        let (id, cursor) = (encoder.ids.id(version), &mut progress.cursor);
+        let (id, is_sent, entry) = if is_destructive {
+            (id, unacked.is_sent(id), None)
+        } else if page.moves_floor && cursor.journal_len() == 0 {
+            (id, false, None)
+        } else {
+            let rule = &layout.rule;
+            let value = rule.rank(key).unwrap_or_else(|| self.scan.unranked());
+            let version = page
+                .version
+                .unwrap_or_else(|| rule.version(wire, layout.key.len(), layout.hidden_columns()));
+            rule.recognize(cursor, (encoder.ids, key), (value, version))
+        };
         let (row, before) = (PageRow { id, key, values, unread }, batch.producer().open_messages());
-        let is_sent = if is_destructive { unacked.is_sent(id) } else { progress.is_sent(id) };
-        if !is_sent && encoder.append(batch, row, unacked.deferred())? {
-            *self.pass.get_or_insert(0) += 1;
+        let is_appended = !is_sent && encoder.append(batch, row, unacked.deferred())?;
+        if is_appended {
+            (self.pass, self.has_sent) = (Some(self.pass.unwrap_or(0) + 1), true);
             if is_destructive {
                 let dest = batch.destination_since(before);
                 unacked.push(dest, batch.producer().batches(), id, version);
-            } else if !page.moves_floor {
-                self.scan.handle_recorded(progress.journal_end());
-                progress.record_id(id);
             }
         }
-        Key::set(if page.moves_floor { progress.floor_mut() } else { &mut self.scan.cursor }, key);
+        if let Some(entry) = entry.filter(|_| !page.moves_floor && (is_sent || is_appended)) {
+            cursor.record(entry);
+        }
+        Key::set(if page.moves_floor { cursor.pass(1) } else { self.scan.cursor_mut() }, key);
         page.rows += 1;
         Ok(())
     }
@@ -397,8 +450,13 @@ impl Table {
         }
         let encoder = self.encoder.as_mut().ok_or_else(|| protocol("a row without columns"))?;
         let head = encoder.take_values(&body)?;
+        let version = |it: &Layout| {
+            it.rule.version(body.get(2..).unwrap_or_default(), it.key.len(), it.hidden_columns())
+        };
+        self.page.version = self.layout.as_ref().map(version);
         drop(body);
         let handled = self.handle_row(batch, &head, None);
+        self.page.version = None;
         self.encoder.iter_mut().for_each(RowEncoder::forget_values);
         handled
     }
@@ -413,12 +471,13 @@ impl Table {
         if self.page.is_cut || self.page.rows >= self.plan.batch_size {
             return;
         }
-        if let Some((key, above)) = self.scan.finish_range().filter(|_| self.page.moves_floor) {
+        let settled = self.scan.finish_range(cx.now.mono);
+        if let Some((key, value)) = settled.filter(|_| self.page.moves_floor) {
             // A custom query may return the rows after its last one later.
             if self.plan.custom_query.is_none() {
-                *self.progress.floor_mut() = Some(key);
+                *self.progress.cursor.pass(0) = Some(key);
             }
-            self.progress.forget_ids(above.unwrap_or(self.progress.journal_end()));
+            self.progress.cursor.forget(value);
         }
         self.end_pass_if_done(cx.now.mono);
     }
@@ -427,8 +486,9 @@ impl Table {
     fn end_pass_if_done(&mut self, now: Millis) {
         let Some(rows) = self.pass.take_if(|_| self.scan.target().is_none()) else { return };
         (self.error, self.blocked_since) = (None, None);
-        let is_acked = self.progress.is_acked() && self.unacked.is_empty();
-        self.caught_up_at = self.probed_at.filter(|_| rows == 0 && is_acked);
+        let is_acked = self.progress.cursor.is_acked() && self.unacked.is_empty();
+        let as_of = if self.scan.is_exhaustive { self.probed_at } else { self.caught_up_at };
+        self.caught_up_at = as_of.filter(|_| rows == 0 && is_acked);
         if rows < u64::from(self.plan.batch_size) {
             // Each pass reads the deferred rows again, for at most half of the time.
             let has_deferred = !self.unacked.deferred().is_empty();
@@ -447,15 +507,11 @@ impl Table {
         if let Some(error) = &self.error {
             return Some(error.clone());
         }
-        if let (Some(since), [first, ..]) = (self.blocked_since, self.scan.blockers()) {
-            let is_long = now.since(since) > self.plan.degraded_after;
-            let who = first.pid.as_ref().map(|pid| format!("the transaction of pid {pid}"));
-            let who = who.unwrap_or_else(|| "a prepared transaction".into());
-            let detail = format!("{} waits for {who}, which may still commit a row", self.name);
-            return Some((
-                if is_long { reason::TRANSACTION_OPEN } else { reason::RUNNING },
-                detail,
-            ));
+        let waited = self.blocked_since.zip(self.layout.as_ref());
+        let wait =
+            waited.map(|(since, it)| audit::wait(&self.plan, it, &self.scan, now.since(since)));
+        if let Some(condition) = self.audit.condition(&self.name, now).or(wait) {
+            return Some(condition);
         }
         let finding = catalog::null_keys(self.layout.as_ref().filter(|_| self.has_null_keys)?);
         Some((reason::RUNNING, format!("{}: {finding}", finding.code)))

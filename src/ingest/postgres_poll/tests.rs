@@ -1,26 +1,61 @@
 //! The frozen formats of a polling source: its checkpoint and its message ids.
 
+use super::catalog::Column;
 use super::key::{Key, RowIds};
-use super::progress::{FORMAT, Identity, Progress, SavedTable};
+use super::origin::Wal;
+use super::progress::{self, FORMAT, Identity, Progress};
+use crate::ingest::cursor::Entry;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
+
+const VERSION_1: &[u8] =
+    b"\x01\x03s.t\x06\x05\x07\x01\x02id\0\0\x01\x06\0\0\0\x0242\x08\x09\0\0\0\0\0\0\0\
+      \x02\x01\x0b\x01\x05\0\0\0\x014\x01\x01\x54\x01\x02\x01\x04\x01\x28";
+const VERSION_2: &[u8] = include_bytes!("../../../tests/golden/state/postgres_poll.v2");
+
+fn checkpoint(version: u16, bytes: &[u8]) -> Checkpoint {
+    let (kind, bytes, display) = ("postgres_poll".into(), bytes.to_vec(), String::new());
+    Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })
+}
+
+fn open(version: u16, bytes: &[u8]) -> Progress {
+    Progress::restore(progress::decode(&checkpoint(version, bytes)).unwrap().remove(0))
+}
 
 #[test]
 fn a_checkpoint_of_version_1_opens() {
-    let bytes = b"\x01\x03s.t\x06\x05\x07\x01\x02id\0\0\x01\x06\0\0\0\x0242\x08\x09\0\0\0\0\0\0\0\
-        \x02\x01\x0b\x01\x05\0\0\0\x014\x01\x01\x54\x01\x02\x01\x04\x01\x28"
-        .to_vec();
-    let (kind, display) = ("postgres_poll".into(), String::new());
-    let checkpoint = Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display });
-    let saved: Vec<SavedTable> = FORMAT.decode(&checkpoint).unwrap();
-    assert_eq!(FORMAT.encode(&saved, String::new()), checkpoint);
-    let progress = Progress::restore(saved[0].clone());
+    let mut progress = open(1, VERSION_1);
     assert_eq!((progress.history.resets, progress.history.start()), (2, Some(&Key::of(["4"]))));
     let key_columns = vec!["id".into()];
     let identity =
         Identity { system_id: 3, database: 5, oid: 7, key_columns, ..Identity::default() };
-    assert_eq!((&progress.identity, progress.floor()), (&identity, Some(&Key::of(["42"]))));
-    assert!(progress.is_sent(9) && !progress.is_sent(8));
+    assert_eq!((&progress.identity, progress.low()), (&identity, Some(&Key::of(["42"]))));
+    assert_eq!([9, 8].map(|id| progress.cursor.sent_version(id, || 50)), [Some(0), None]);
     assert_eq!(progress.describe()[0], "(42) + 1 rows");
+}
+
+#[test]
+fn a_checkpoint_of_version_2_is_frozen() {
+    let mut progress = open(1, VERSION_1);
+    *progress.cursor.pass(3) = Some(Key::of(["45"]));
+    progress.cursor.record(Entry { value: 60, id: 8, version: 300 });
+    progress.cursor.seal(0);
+    progress.cursor.ack(1);
+    let wal = Wal {
+        started: 1,
+        timeline: 2,
+        end: 99,
+        is_standby: false,
+        recovered: None,
+        has_streamed: false,
+    };
+    assert_eq!(progress.origin.follow(wal, (Some(60), Some(45)), false), None);
+    let facts = [("attnum", "1"), ("typname", "int8")];
+    progress.origin.define(&[Column(facts.map(|(name, it)| (name.into(), it.into())).into())]);
+    let saved = vec![progress.save("s.t".into())];
+    assert_eq!(FORMAT.encode(&saved, String::new()), checkpoint(2, VERSION_2));
+    let mut progress = open(2, VERSION_2);
+    assert_eq!(progress.cursor.sent_version(8, || 60), Some(300));
+    assert_eq!(progress.describe()[1], "(45) + 2 rows");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod cursor;
 mod destructive;
 mod late;
 mod rows;
+mod settling;
 
 use crate::support::stage::{Got, Stage, limit};
 use crate::support::{Daemon, eventually, when};

@@ -1,0 +1,140 @@
+//! Checks the cursor of a table by counting rows, and says when it has missed some or has to wait.
+
+use std::time::Duration;
+
+use super::catalog::Layout;
+use super::key::Key;
+use super::progress::Progress;
+use super::scan::Scan;
+use super::sql::{self, Statement};
+use crate::config::{PollPlan, TableName};
+use crate::ingest::cursor::Cursor;
+use crate::ingest::io::{Action, SourceCtx};
+use crate::pg_wire::ServerError;
+use crate::pg_wire::query::Rows;
+use crate::status::reason::{self, Reason};
+use crate::time::{Millis, Now};
+
+/// How long status shows that rows were missed.
+const SHOWN_FOR: Duration = Duration::from_secs(3600);
+/// With two look-backs, the time after which a crowded journal should have had room.
+const CROWDED_FOR: Duration = Duration::from_secs(5);
+
+/// The counts of one table.
+#[derive(Default)]
+pub(super) struct Audit {
+    missed: u64,
+    missed_at: Option<Millis>,
+    is_failing: bool,
+    /// Since when the journal is more than half full.
+    crowded_since: Option<Millis>,
+    /// The count is of the rows beyond the cursor.
+    is_beyond: bool,
+}
+
+impl Audit {
+    /// The count that is due. A journal that stays full may hold rows that were deleted and that
+    /// the cursor never passes, so then the rows beyond the cursor are counted.
+    pub fn poll_count(
+        &mut self,
+        now: Now,
+        (plan, layout): (&PollPlan, &Layout),
+        progress: &mut Progress,
+        journal_limit: usize,
+    ) -> Option<Statement> {
+        let used = progress.journal_len();
+        self.crowded_since =
+            self.crowded_since.or(Some(now.mono)).filter(|_| used > journal_limit / 2);
+        let patience = layout.rule.look_back.saturating_mul(2).saturating_add(CROWDED_FOR);
+        let is_stuck =
+            |since: &mut Millis| used >= journal_limit && now.mono.since(*since) > patience;
+        self.is_beyond =
+            progress.cursor.is_acked() && self.crowded_since.take_if(is_stuck).is_some();
+        let bounds = if self.is_beyond {
+            (progress.low(), None)
+        } else {
+            let (low, high) = progress.cursor.count_range(now.mono)?;
+            (low.or(progress.history.start()), Some(high))
+        };
+        Some(sql::count(plan, layout, bounds, now.wall))
+    }
+
+    /// Returns whether the journal was cleared, because few of its rows are left. Those repeat.
+    pub fn handle_count(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (table, cursor): (&TableName, &mut Cursor<Key>),
+        answer: Result<Vec<Rows>, ServerError>,
+    ) -> bool {
+        let was_failing = std::mem::replace(&mut self.is_failing, answer.is_err());
+        let rows = match answer {
+            Ok(rows) => {
+                rows.first().and_then(|it| it.rows.first()?.first()?.as_ref()?.parse().ok())
+            }
+            Err(_) if was_failing => None,
+            Err(error) => {
+                cx.warn(format!("the rows of {table} cannot be counted: {error}"));
+                None
+            }
+        };
+        let Some(rows): Option<u64> = rows else { return false };
+        if self.is_beyond {
+            let is_stale = rows < cursor.journal_len() as u64 / 2;
+            if is_stale {
+                let mut saved = cursor.save();
+                saved.clear_journal();
+                *cursor = Cursor::restore(saved);
+            }
+            return is_stale;
+        }
+        let missed = cursor.handle_count(rows);
+        if missed > 0 {
+            (self.missed, self.missed_at) = (self.missed + missed, Some(cx.now.mono));
+            cx.warn(format!("rows_missed: {}", describe(table, missed)));
+            cx.request(Action::CountError(describe(table, missed)));
+        }
+        false
+    }
+
+    pub fn condition(&self, table: &TableName, now: Millis) -> Option<(Reason, String)> {
+        let is_recent = self.missed_at.is_some_and(|at| now.since(at) < SHOWN_FOR);
+        is_recent.then(|| (reason::ROWS_MISSED, describe(table, self.missed)))
+    }
+}
+
+fn describe(table: &TableName, rows: u64) -> String {
+    format!("{rows} rows of {table} appeared behind the cursor, and were not sent")
+}
+
+/// The condition of a table whose journal has been full for this long.
+pub(super) fn wait(
+    plan: &PollPlan,
+    layout: &Layout,
+    scan: &Scan,
+    waited: Duration,
+) -> (Reason, String) {
+    let (table, column) = (&layout.table, layout.tracking().name());
+    let (reason, patience, detail) = match scan.blocker() {
+        Some(who) => (
+            reason::TRANSACTION_OPEN,
+            Duration::ZERO,
+            format!("{table} waits for {who}, which may still commit a row"),
+        ),
+        None => (
+            reason::JOURNAL_FULL,
+            layout.rule.look_back,
+            format!(
+                "{table} waits for rows to settle: their {column:?} is within look_back, in the \
+                 current day, or ahead of its clock or sequence"
+            ),
+        ),
+    };
+    (
+        if waited > plan.degraded_after.saturating_add(patience) {
+            reason
+        } else {
+            reason::RUNNING
+        },
+        detail,
+    )
+}

@@ -1,0 +1,47 @@
+//! The newest tracking value as it was a look-back ago, by a clock that stalls with the writers.
+
+use std::time::Duration;
+
+use super::key::Key;
+use super::probe::Probe;
+use super::tracking::Rule;
+use crate::ingest::cursor::LookBack;
+use crate::time::Millis;
+
+/// A time is not passed before its second has ended, however it is rounded.
+const LEAST_FOR_TIMES: Duration = Duration::from_secs(2);
+
+/// Follows the probes of one table.
+pub(super) struct Watermark {
+    seen: LookBack<Key>,
+    /// The newest value, and when it was first seen.
+    newest: Option<(Key, Millis)>,
+    aged: Option<Key>,
+}
+
+impl Watermark {
+    pub fn new(rule: &Rule) -> Watermark {
+        let least = if rule.is_time() { LEAST_FOR_TIMES } else { Duration::ZERO };
+        Watermark { seen: LookBack::new(rule.look_back.max(least)), newest: None, aged: None }
+    }
+
+    pub fn aged(&self) -> Option<&Key> {
+        self.aged.as_ref()
+    }
+
+    /// Time passes with new rows, or on a standby with the commits that it replays. For a journal
+    /// that `is_full` it passes without them, unless a standby knows that it is behind.
+    pub fn handle_probe(&mut self, now: Millis, probe: &Probe, is_full: bool) {
+        self.aged = None;
+        let Some(newest) = &probe.newest else { return };
+        self.newest.take_if(|(last, _)| last != newest);
+        let (_, changed_at) = self.newest.get_or_insert_with(|| (newest.clone(), now));
+        let clock = match probe.replayed {
+            Some(replayed) => probe.replayed_all.filter(|_| is_full).unwrap_or(replayed),
+            None if is_full => now,
+            None => *changed_at,
+        };
+        self.seen.observe(probe.replayed.unwrap_or(now), newest.clone());
+        self.aged = self.seen.bound(clock).filter(|_| !probe.repeats_hour).cloned();
+    }
+}
