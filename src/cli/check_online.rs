@@ -35,6 +35,7 @@ use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan, SourcePlan};
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::postgres_cdc::membership::Membership;
+use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::Roster;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -55,6 +56,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     let captures = captures.map(|plan| {
         let (mut saved, guarded) = saved_slot(plan, files).unzip();
         saved.iter_mut().for_each(|it| drop(Roster::take(&mut it.tables)));
+        saved.iter_mut().for_each(|it| drop(Partitions::take(&mut it.tables)));
         let publication = plan.capture().map(|it| &it.publication);
         let members = saved.as_mut().map(|it| (Membership::take(&mut it.tables), &it.publication));
         let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);

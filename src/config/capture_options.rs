@@ -1,14 +1,18 @@
 //! The keys of a capture that the released `CapturePlan` has no place for.
 
+use super::TableName;
 use super::postgres::{PostgresPlan, TargetSession};
 use super::reader::Section;
 use super::sources::policy;
+use super::sources::postgres_cdc::parse_table;
 
 /// The default is a capture that sends changed rows and nothing else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CaptureOptions {
     /// `snapshot = "initial"`: send the existing rows of each captured table once.
     pub has_initial_snapshot: bool,
+    /// The tables that get no initial snapshot.
+    pub snapshot_exclude: Vec<TableName>,
     /// Create the slot as a failover slot, which standbys copy.
     pub failover: bool,
     /// The prefixes of the logical messages to deliver.
@@ -30,8 +34,22 @@ impl CaptureOptions {
 pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
     CaptureOptions {
         has_initial_snapshot: policy(section, "snapshot", &[("never", false), ("initial", true)]),
+        snapshot_exclude: read_snapshot_exclude(section),
         failover: section.boolean_or("failover", false),
         message_prefixes: super::routing::prefixes::read(section),
         lease: None,
     }
+}
+
+fn read_snapshot_exclude(section: &Section<'_>) -> Vec<TableName> {
+    const KEY: &str = "snapshot_exclude";
+    let texts = section.texts(KEY, "write snapshot_exclude = [\"public.log\"]").unwrap_or_default();
+    let mut tables = Vec::new();
+    for (at, text) in &texts {
+        match parse_table(text) {
+            Ok(table) => tables.push(table),
+            Err(said) => section.fail_at(*at, KEY, said),
+        }
+    }
+    tables
 }

@@ -76,6 +76,11 @@ impl ColumnList {
         self.tables.schema == table.schema && (self.tables.name == "*" || self.tables == *table)
     }
 
+    /// Whether the entry has the table's own name.
+    pub fn is_for(&self, table: &TableName) -> bool {
+        self.tables == *table
+    }
+
     fn overlaps(&self, other: &ColumnList) -> bool {
         self.covers(&other.tables) || other.covers(&self.tables)
     }

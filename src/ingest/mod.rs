@@ -56,7 +56,7 @@ pub(crate) fn open(
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
             source.use_formats(&routed.delivery, &options.message_prefixes);
             source.use_slot_options(options);
-            source.use_snapshots(snapshots, options.has_initial_snapshot);
+            source.use_snapshots(snapshots, options);
             source.use_column_rules(routed.delivery.columns.clone(), guarded);
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();

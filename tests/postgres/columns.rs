@@ -1,5 +1,7 @@
 //! Excluded columns, and the headers and ids that columns give, in captures and in polling.
 
+mod migrations;
+
 use serde_json::json;
 
 use crate::support::stage::{Got, Stage, limit};
@@ -221,7 +223,10 @@ fn no_restart_sends_a_renamed_column_until_the_lists_say_so() {
     ));
     stage.reason(&mut daemon, "columns_changed");
     daemon.stop();
-    refuses(&stage, "may now be");
+    let mut daemon = stage.start();
+    stage.reason(&mut daemon, "columns_changed");
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+    daemon.stop();
     list(&mut stage, "'ssn', 'tax', 'pin'");
     let mut daemon = start(&stage);
     assert_eq!(row(&stage, 4), json!({"id": 4}));

@@ -21,7 +21,7 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
     };
     match PgLink::connect(plan.postgres.clone(), false, resolver).await {
         Ok(mut link) => {
-            let outcome = judge_tables(plan, &mut link, findings).await;
+            let outcome = judge_tables(source, plan, &mut link, findings).await;
             findings.extend(outcome.err());
             link.close().await;
         }
@@ -31,14 +31,18 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
 
 /// Fails with a finding that concerns all tables.
 async fn judge_tables(
+    source: &RoutedPlan,
     plan: &CapturePlan,
     link: &mut PgLink,
     findings: &mut Vec<Finding>,
 ) -> Result<(), Finding> {
     let version = link.server().version_num;
-    for (table, publication) in tables(plan, link).await? {
+    let excluded = source.capture_options().map_or(&[][..], |it| &it.snapshot_exclude);
+    let tables = tables(plan, link).await?.into_iter();
+    for (table, publication) in tables.filter(|(table, _)| !excluded.contains(table)) {
+        let filter = source.delivery.columns.filter(std::slice::from_ref(&table));
         let answer = rows(link, catalog::describe_sql(&table, publication, version)).await?;
-        match catalog::judge(&table, &answer) {
+        match catalog::judge(&table, &filter, &answer) {
             Err(finding) if finding.code == "snapshot_standby" => return Err(finding),
             // Set-up reports a table that is missing.
             Err(finding) if finding.code != "snapshot_table" => findings.push(finding),

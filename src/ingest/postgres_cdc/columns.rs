@@ -2,14 +2,17 @@
 //!
 //! A row is copied without its excluded columns before it is routed, encoded or described, so no
 //! later step can reveal them. [`guard`] decides which columns those are while tables change,
-//! [`history`] follows them across restarts, [`labels`] writes headers and ids, [`names`] checks
-//! the configured names against a catalog, and [`redact`] removes values from the server's errors.
+//! [`history`] follows them across restarts, [`places`] finds them in old changes, and [`shapes`]
+//! notices the DDL that no change shows. [`labels`] writes headers and ids, [`names`] checks the
+//! configured names against a catalog, and [`redact`] removes values from the server's errors.
 
 pub(crate) mod guard;
 pub(crate) mod history;
 pub(crate) mod labels;
 pub(crate) mod names;
+mod places;
 pub(crate) mod redact;
+pub(crate) mod shapes;
 #[cfg(test)]
 mod tests;
 

@@ -25,6 +25,7 @@ pub mod ids;
 pub mod lineage;
 pub(crate) mod membership;
 pub(crate) mod naming;
+pub(crate) mod partitions;
 pub mod position;
 pub mod relation;
 pub mod row;

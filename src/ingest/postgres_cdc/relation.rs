@@ -116,6 +116,8 @@ pub struct Relations {
     /// The index of the last lookup. Most rows belong to the same table as the row before.
     recent: Cell<usize>,
     next_version: u32,
+    /// The table of the latest Relation message, until it is taken.
+    pub(super) described: Option<u32>,
 }
 
 impl Relations {
@@ -133,6 +135,7 @@ impl Relations {
             places: HashMap::new(),
             recent: Cell::new(0),
             next_version: 1,
+            described: None,
         }
     }
 
@@ -176,6 +179,7 @@ impl Relations {
     pub fn learn(&mut self, body: &RelationBody<'_>, binary: bool) -> Result<(), StreamError> {
         let schema = if body.namespace.is_empty() { "pg_catalog" } else { body.namespace };
         let row_key = self.row_key(schema, body);
+        self.described = Some(body.id);
         let columns = body.columns().map(|column| ColumnDraft {
             name: column.name,
             type_oid: column.type_oid,

@@ -11,6 +11,7 @@
 
 mod blockers;
 mod column_rules;
+mod detached;
 pub(super) mod facts;
 pub(crate) mod failover;
 mod finding;

@@ -166,6 +166,19 @@ impl Stream {
         self.relations.learn_domains(domains);
     }
 
+    /// The table of the latest Relation message, until the caller takes it.
+    #[inline]
+    pub(crate) fn described(&mut self) -> &mut Option<u32> {
+        &mut self.relations.described
+    }
+
+    /// The position just past the committed transaction that is half received.
+    pub(crate) fn behind_open(&self) -> Option<Lsn> {
+        let Inside::Transaction(tx) = &self.inside else { return None };
+        let is_start_of_commit = self.options.decoder == Decoder::PgOutput;
+        Some(Lsn(tx.head.final_lsn.0.saturating_add(u64::from(is_start_of_commit))))
+    }
+
     /// Whether no transaction is half received: see [`super::confirm::Confirm::keepalive`].
     pub fn is_between(&self) -> bool {
         matches!(self.inside, Inside::Nothing) && !self.has_more()

@@ -382,12 +382,14 @@ fn encoded(encoding: &str) -> Postgres {
 #[track_caller]
 fn skips(stage: Stage, row: &str, reason: &str) {
     let stage = stage.after_one();
+    stage.pg.sql("insert into orders values (4)");
     stage.pg.sql(&format!("insert into orders values ({row})"));
+    stage.pg.sql("insert into orders values (5)");
     let mut daemon = stage.start();
     stage.reason(&mut daemon, reason);
     stage.released();
     let mut daemon = stage.recover(daemon, reason, "pg_replication_slot_advance");
-    stage.delivers(&mut daemon, &[1, 9]);
+    stage.delivers(&mut daemon, &[1, 4, 5, 9]);
     gap(&daemon);
 }
 

@@ -218,3 +218,61 @@ fn a_capture_of_messages_alone_has_no_snapshot_to_wait_for() {
     let (code, out, errors) = stage.home.run(&wait);
     assert_eq!(code, 0, "{out}{errors}");
 }
+
+#[test]
+fn a_table_without_a_key_is_read_whole_under_writes_or_left_out() {
+    let sql = "create table links (a int, b text); create table log (id int); \
+        create table parts (a int, b text) partition by hash (a); \
+        create table p0 partition of parts for values with (modulus 2, remainder 0); \
+        create table p1 partition of parts for values with (modulus 2, remainder 1); \
+        insert into links select n, nullif(n % 3, 0) from generate_series(1, 6000) n; \
+        insert into parts table links; insert into log values (1)";
+    let keys = source("['links', 'parts', 'log']") + "\nsnapshot_exclude = ['log']";
+    let stage = Stage::new(sql, &keys);
+    for table in ["links", "log", "parts", "p0", "p1"] {
+        stage.pg.sql(&format!("alter table {table} replica identity full"));
+    }
+    let mut daemon = stage.streaming();
+    let write = |table: &str, n: u32| {
+        format!(
+            "update {table} set a = -a where a % 20 = {n}; delete from {table} where a = {n} + 41;"
+        )
+    };
+    stage.pg.sql(&(0..10).map(|n| write("links", n) + &write("parts", n)).collect::<String>());
+    done(&stage, &mut daemon, 2);
+    stage.wait_confirmed(&mut daemon);
+    let mut held = BTreeSet::new();
+    for got in stage.got("rows") {
+        let row =
+            |part: &str| Some((got.text("table").to_owned(), got.payload[part]["a"].as_i64()?));
+        row("old_data").iter().for_each(|old| _ = held.remove(old));
+        held.extend(row("data"));
+        assert_ne!(got.text("table"), "public.log");
+    }
+    let rows = "select 'public.links', a from links union select 'public.parts', a from parts";
+    let parse = |row: Vec<Option<String>>| Some((row[0].clone()?, row[1].as_ref()?.parse().ok()?));
+    assert!(held == stage.pg.sql(rows).into_iter().filter_map(parse).collect::<BTreeSet<_>>());
+}
+
+#[test]
+fn rows_that_come_or_go_with_a_partition_are_reported_also_after_a_stop() {
+    let sql = "create table t (id int primary key) partition by list (id); \
+        create table emptied partition of t for values in (1); \
+        create table retired partition of t for values in (2); insert into t values (1), (2)";
+    let stage = Stage::new(sql, &source("['t']"));
+    let mut daemon = stage.streaming();
+    done(&stage, &mut daemon, 1);
+    daemon.stop();
+    stage.pg.sql(
+        "create table loaded (id int primary key); insert into loaded values (3); \
+         alter table t attach partition loaded for values in (3); truncate emptied; \
+         drop table retired; create table fresh partition of t for values in (4)",
+    );
+    let log = stage.streaming().says("partition_truncated");
+    for (code, table) in [("attached", "loaded"), ("removed", "retired"), ("truncated", "emptied")]
+    {
+        let code = format!("partition_{code}");
+        assert!(log.lines().any(|it| it.contains(&code) && it.contains(table)), "{code}: {log}");
+    }
+    assert!(!log.contains("public.fresh"), "{log}");
+}

@@ -14,12 +14,17 @@ fn keys(tables: &str) -> String {
 #[test]
 fn check_names_each_table_that_cannot_be_read_and_its_statement_mends_it() {
     let sql = format!(
-        "{TABLE}; create table keyless (id int); alter table keyless replica identity full; \
+        "{TABLE}; create table keyless (id int primary key deferrable); \
+         alter table keyless replica identity full; \
          create table guarded (id int primary key); alter table guarded enable row level security"
     );
     let mut stage = Stage::new(&sql, &keys(r#"["a", "keyless", "guarded"]"#));
     // The first start will create the publication.
     expect(&stage, &["check"], 1, &["snapshot_key", "public.keyless"]);
+    let source = stage.source.clone();
+    stage.source += "\nsnapshot_exclude = ['keyless']";
+    expect(&stage, &["check"], 0, &[]);
+    stage.source = source;
     restrict(&mut stage, "a, keyless, guarded");
     stage.pg.sql("grant select on keyless, guarded to reader");
     let (code, said) = tidegate(&stage, &["check", "--json"]);
@@ -31,6 +36,9 @@ fn check_names_each_table_that_cannot_be_read_and_its_statement_mends_it() {
         let text = finding.to_string();
         assert!(text.contains(&format!("snapshot_{code}")) && text.contains(table), "{text}");
         let statement = text.split('`').nth(1).expect("a statement");
+        if code == "key" {
+            stage.pg.sql("alter table keyless drop constraint keyless_pkey");
+        }
         stage.pg.sql(&statement.replace("\\\"", "\"").replace("<columns>", "id"));
     }
     expect(&stage, &["check"], 0, &[]);

@@ -5,14 +5,16 @@
 //!
 //! | a change of | committed before set-up | committed after set-up |
 //! |---|---|---|
-//! | a known table | lacks columns that the catalog lacks | stops if a listed column has moved |
+//! | a known table | is judged by the [`places`] of its columns | repeats set-up if they are new |
 //! | another table | lacks what any list may exclude | repeats set-up |
 
 use std::sync::Arc;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 
-use super::history::ColumnHistory;
+use super::history::{self, ColumnHistory};
+use super::places::{self, Verdict};
+use super::shapes::Shape;
 use crate::config::{ColumnFilter, ColumnRules, TableName};
 use crate::ingest::postgres_cdc::Relation;
 use crate::ingest::postgres_cdc::relation::MAX_RELATIONS;
@@ -25,61 +27,17 @@ use crate::status::reason;
 pub(crate) struct TableColumns {
     pub oid: u32,
     pub name: TableName,
-    /// The tables that it is a part of.
+    /// The tables that it is or was a part of.
     pub ancestors: Vec<TableName>,
+    /// With their OIDs.
+    pub partitions: Vec<(u32, TableName)>,
+    /// `None` if the source has no lists.
+    pub shape: Option<Shape>,
     pub filter: ColumnFilter,
     /// In the table's order, each with whether changes carry it.
     pub columns: Vec<(String, bool)>,
     /// The `attnum` of each column at set-up.
     pub numbers: Vec<u16>,
-}
-
-impl TableColumns {
-    fn has(&self, column: &str) -> bool {
-        self.columns.iter().any(|(name, _)| name == column)
-    }
-
-    /// A listed column whose name is gone from the columns of `now`, or is another column's. New
-    /// columns come last, so a column never moves back, and never changes places with another.
-    fn displaced(&self, now: &[&str]) -> Option<&str> {
-        let is_displaced = |at: usize, name: &str, is_carried: bool| {
-            let Some(place) = now.iter().position(|it| *it == name) else { return is_carried };
-            let share_a_name = |before: &[(String, bool)], now: &[&str]| {
-                before.iter().any(|(name, _)| now.contains(&name.as_str()))
-            };
-            place > at
-                || share_a_name(&self.columns[at..], &now[..place])
-                || share_a_name(&self.columns[..at], &now[place..])
-        };
-        self.columns.iter().enumerate().find_map(|(at, (name, is_carried))| {
-            (self.filter.names(name) && is_displaced(at, name, *is_carried)).then_some(&**name)
-        })
-    }
-
-    /// Takes the columns of a change after set-up, so that the next description is compared with
-    /// the table as it is now. A column that changes do not carry keeps its place among them.
-    fn follow(&mut self, names: &[&str]) -> Result<(), SourceError> {
-        if let Some(column) = self.displaced(names) {
-            return Err(changed(&self.name, column));
-        }
-        let carried = |name: &&str| ((*name).to_owned(), true);
-        let (mut columns, mut rest) = (Vec::new(), names);
-        for (name, is_carried) in &self.columns {
-            if let Some(place) = rest.iter().position(|it| *it == name.as_str()) {
-                columns.extend(rest[..place].iter().map(carried));
-                columns.push((name.clone(), *is_carried));
-                rest = &rest[place + 1..];
-            } else if !is_carried && !names.contains(&name.as_str()) {
-                columns.push((name.clone(), false));
-            } else if let Some(renamed) = rest.first().filter(|it| !self.has(it)) {
-                columns.push(carried(renamed));
-                rest = &rest[1..];
-            }
-        }
-        columns.extend(rest.iter().map(carried));
-        self.columns = columns;
-        Ok(())
-    }
 }
 
 pub(super) struct Guard {
@@ -90,8 +48,9 @@ pub(super) struct Guard {
     tables: HashMap<u32, TableColumns>,
     oids: HashMap<TableName, u32>,
     as_of: Lsn,
-    /// The tables for which set-up was repeated. It is not repeated twice for one table.
-    looked_up: HashSet<(Option<u32>, TableName)>,
+    /// The tables for which set-up was repeated, each with the columns that caused it. It is not
+    /// repeated twice in a row for the same ones.
+    looked_up: HashMap<(Option<u32>, TableName), String>,
 }
 
 impl Guard {
@@ -124,26 +83,26 @@ impl Guard {
             return Ok(Vec::new());
         }
         let is_new = known.is_none() && (self.has_oids || !self.oids.contains_key(&name));
-        if is_new && is_live && !self.rules.lists.is_empty() {
-            self.look_up(oid, &name)?;
+        let known = known.or(self.oids.get(&name).copied());
+        let has_other_columns = known.and_then(|oid| self.tables.get(&oid)).is_some_and(|table| {
+            let carried = table.columns.iter().filter(|(_, is_carried)| *is_carried);
+            !table.filter.is_empty() && !carried.map(|it| it.0.as_str()).eq(names.iter().copied())
+        });
+        if is_live && (is_new && !self.rules.lists.is_empty() || has_other_columns) {
+            self.look_up(oid, &name, &names)?;
         }
         let own = self.rules.filter(std::slice::from_ref(&name));
-        let known = known.or(self.oids.get(&name).copied());
         let (is_listed, is_sent): (Vec<bool>, Vec<bool>) =
-            match known.and_then(|oid| self.tables.get_mut(&oid)) {
+            match known.and_then(|oid| self.tables.get(&oid)) {
                 Some(table) => {
-                    let lost = lost_labels(&self.rules, table, &names, lsn);
-                    if is_live {
-                        table.follow(&names)?;
-                        self.history.follow(table, &names);
-                    }
-                    warnings.extend(lost);
-                    let judge = |name: &&str| {
-                        let is_listed = own.sends(name) && table.filter.sends(name);
-                        let may_be_excluded = table.filter.has_exclusions() && !table.has(name);
-                        (is_listed, is_listed && !may_be_excluded)
+                    warnings.extend(lost_labels(&self.rules, table, &names, lsn));
+                    let verdicts = places::judge(table, &self.history.former(table.oid), &names);
+                    let judge = |(verdict, column): (Verdict<'_>, &&str)| match verdict {
+                        Verdict::Renamed(now) => Err(changed(table, column, now)),
+                        _ if name != table.name && !own.sends(column) => Ok((false, false)),
+                        _ => Ok((verdict != Verdict::Excluded, verdict == Verdict::Sent)),
                     };
-                    names.iter().map(judge).unzip()
+                    verdicts.into_iter().zip(&names).map(judge).collect::<Result<_, _>>()?
                 }
                 None => {
                     let any = strictest(&self.rules, &names);
@@ -160,22 +119,29 @@ impl Guard {
         if !withheld.is_empty() {
             warnings.push(format!(
                 "columns_withheld: changes of {} from {lsn} on are sent without {withheld:?}: the \
-                 catalog no longer has them under these names, so they may be excluded columns",
+                 catalog no longer has these names at their places, so they may be excluded ones",
                 relation.table
             ));
         }
         Ok(is_sent)
     }
 
-    /// Fails once for each table, so that set-up learns whether it is a partition or was renamed.
-    fn look_up(&mut self, oid: Option<u32>, name: &TableName) -> Result<(), SourceError> {
+    /// Fails once for a table with these columns, so that set-up learns where they have come from.
+    fn look_up(
+        &mut self,
+        oid: Option<u32>,
+        name: &TableName,
+        columns: &[&str],
+    ) -> Result<(), SourceError> {
         if self.looked_up.len() >= MAX_RELATIONS {
             self.looked_up.clear();
         }
-        if !self.looked_up.insert((oid, name.clone())) {
+        let columns = columns.join("\0");
+        if self.looked_up.insert((oid, name.clone()), columns.clone()) == Some(columns) {
             return Ok(());
         }
-        let detail = format!("{name} is new; the catalog is read again for its excluded columns");
+        let detail =
+            format!("{name} is new or changed; the catalog is read again for its excluded columns");
         Err(SourceError::Retry(reason::CAPTURE_WAITING, detail))
     }
 }
@@ -208,8 +174,8 @@ fn lost_labels(
     ))
 }
 
-fn changed(table: &TableName, column: &str) -> SourceError {
-    let detail =
-        format!("the listed column {column:?} of {table} was renamed, dropped or replaced");
-    SourceError::BadMessage(reason::COLUMNS_CHANGED, detail)
+fn changed(table: &TableColumns, was: &str, now: &str) -> SourceError {
+    let finding = history::renamed((was, &table.name), "may now be", (now, &table.name));
+    let (reason, detail) = finding.condition(reason::COLUMNS_CHANGED);
+    SourceError::BadMessage(reason, detail)
 }

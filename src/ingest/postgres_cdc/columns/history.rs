@@ -31,56 +31,83 @@ impl ColumnHistory {
         self.tables.values().cloned().collect()
     }
 
-    /// Refuses a table of the catalog that would send a column which `rules` exclude under its
-    /// earlier names.
-    pub fn judge(&self, rules: &ColumnRules, now: &TableColumns) -> Option<Finding> {
-        let was = self.tables.get(&now.oid)?;
-        let lineage: Vec<TableName> = was.lineage.iter().map(table_name).collect();
-        let filter = rules.filter(&lineage);
-        let mut excluded = was.columns.iter().filter(|it| !it.is_sent && !filter.sends(&it.name));
-        let (column, name) = excluded.find_map(|column| {
-            let name = present_names(was, column, now).into_iter().find(|it| now.filter.sends(it));
-            Some((column, name?))
-        })?;
-        let verb = if column.number == 0 { "may now be" } else { "is now" };
-        let found = format!(
-            "the excluded column {:?} of {} {verb} {name:?} of {}, which no list excludes",
-            column.name,
-            lineage.first()?,
-            now.name
-        );
-        Some(Finding::refusal(reason::COLUMNS_CHANGED.code, found, "", FIX))
+    /// The tables that this one was a part of.
+    pub fn ancestors(&self, oid: u32) -> Vec<TableName> {
+        self.tables
+            .get(&oid)
+            .iter()
+            .flat_map(|it| it.lineage.iter().skip(1))
+            .map(table_name)
+            .collect()
     }
 
-    /// Takes the tables that a set-up has accepted when the WAL ended at `as_of`. A table that is
-    /// gone is kept until `acked` has passed its last changes. Returns whether anything changed.
+    pub fn has_columns(&self, oid: u32) -> bool {
+        self.tables.get(&oid).is_some_and(|table| !table.columns.is_empty())
+    }
+
+    /// The names and columns that a table no longer has, and its unread changes may.
+    pub fn former(&self, oid: u32) -> Vec<&GuardedColumn> {
+        let columns = self.tables.get(&oid).map_or(&[][..], |table| &table.columns);
+        columns.iter().filter(|it| it.is_former()).collect()
+    }
+
+    /// Refuses a table of the catalog that would send a column which `rules` exclude under its
+    /// earlier names, or under those of one of its partitions.
+    pub fn judge(&self, rules: &ColumnRules, now: &TableColumns) -> Option<Finding> {
+        let earlier = |oid: u32| {
+            let was = self.tables.get(&oid)?;
+            let lineage: Vec<TableName> = was.lineage.iter().map(table_name).collect();
+            Some((was, rules.filter(&lineage), lineage.into_iter().next()?))
+        };
+        let of_own = earlier(now.oid).and_then(|(was, filter, table)| {
+            let is_excluded = |it: &&GuardedColumn| !it.is_sent && !filter.sends(&it.name);
+            was.columns.iter().filter(|it| !it.is_former()).filter(is_excluded).find_map(|column| {
+                let mut names = present_names(was, column, now).into_iter();
+                let name = names.find(|it| now.filter.sends(it))?;
+                let verb = if column.number == 0 { "may now be" } else { "is now" };
+                Some(renamed((&column.name, &table), verb, (name, &now.name)))
+            })
+        });
+        let of_partition = |(oid, _): &(u32, TableName)| {
+            let (_, filter, table) = earlier(*oid)?;
+            let mut names = now.columns.iter().map(|(name, _)| name);
+            let name = names.find(|it| !filter.sends(it) && now.filter.sends(it))?;
+            Some(renamed((name, &table), "is now", (name, &now.name)))
+        };
+        of_own.or_else(|| now.partitions.iter().find_map(of_partition))
+    }
+
+    /// Takes the tables that a set-up has accepted when the WAL ended at `as_of`. A table or column
+    /// that is gone is kept until `acked` has passed its last changes. Returns whether anything
+    /// changed.
     pub fn learn(&mut self, tables: &[TableColumns], as_of: Lsn, acked: Lsn) -> bool {
         let before = self.tables.clone();
         self.tables.retain(|_, table| {
-            if table.missing_at == 0 {
+            let has_former = table.columns.iter().any(GuardedColumn::is_former);
+            if table.missing_at == 0 || has_former {
+                table.columns.retain(|column| !column.is_former());
                 table.missing_at = as_of.0;
             }
             table.missing_at > acked.0
         });
         for table in tables {
-            if table.filter.is_empty() {
-                self.tables.remove(&table.oid);
-            } else {
-                self.tables.insert(table.oid, guarded(table));
+            for (oid, name) in &table.partitions {
+                let lineage = [name, &table.name].into_iter().chain(&table.ancestors);
+                let (lineage, columns) = (lineage.map(saved_name).collect(), Vec::new());
+                let partition = GuardedTable { oid: *oid, lineage, columns, missing_at: 0 };
+                self.set(*oid, (!table.filter.is_empty()).then_some(partition));
             }
+        }
+        for table in tables {
+            let entry = || guarded(table, before.get(&table.oid), as_of, acked);
+            self.set(table.oid, (!table.filter.is_empty()).then(entry));
         }
         self.tables != before
     }
 
-    /// Adds the columns that a change after set-up shows for the first time.
-    pub fn follow(&mut self, table: &TableColumns, names: &[&str]) {
-        let Some(GuardedTable { columns, .. }) = self.tables.get_mut(&table.oid) else { return };
-        for name in names {
-            if columns.iter().all(|column| column.name != *name) {
-                let is_sent = table.filter.sends(name);
-                columns.push(GuardedColumn { name: (*name).to_owned(), number: 0, is_sent });
-            }
-        }
+    fn set(&mut self, oid: u32, table: Option<GuardedTable>) {
+        self.tables.remove(&oid);
+        self.tables.extend(table.map(|table| (oid, table)));
     }
 
     /// The columns that a table has sent, if the catalog no longer has it and it had an excluded
@@ -123,13 +150,51 @@ fn present_names<'n>(
     names
 }
 
-fn guarded(table: &TableColumns) -> GuardedTable {
-    let name = |it: &TableName| GuardedName { schema: it.schema.clone(), name: it.name.clone() };
-    let lineage = std::iter::once(&table.name).chain(&table.ancestors).map(name).collect();
-    let columns = table.numbers.iter().zip(&table.columns).map(|(number, (name, _))| {
+/// The refusal of a column that was excluded under one name and table, and is not under another.
+pub(crate) fn renamed(was: (&str, &TableName), verb: &str, now: (&str, &TableName)) -> Finding {
+    let found = format!(
+        "the excluded column {:?} of {} {verb} {:?} of {}, which no list excludes",
+        was.0, was.1, now.0, now.1
+    );
+    Finding::refusal(reason::COLUMNS_CHANGED.code, found, "", FIX)
+}
+
+/// The entry of a table that `was` saved like this before.
+fn guarded(
+    table: &TableColumns,
+    was: Option<&GuardedTable>,
+    as_of: Lsn,
+    acked: Lsn,
+) -> GuardedTable {
+    let lineage = std::iter::once(&table.name).chain(&table.ancestors).map(saved_name).collect();
+    let present = table.numbers.iter().zip(&table.columns).map(|(number, (name, _))| {
         GuardedColumn { name: name.clone(), number: *number, is_sent: table.filter.sends(name) }
     });
-    GuardedTable { oid: table.oid, lineage, columns: columns.collect(), missing_at: 0 }
+    let mut columns: Vec<GuardedColumn> = present.collect();
+    let (earlier, until) = was.map_or((&[][..], 0), |was| (&was.columns[..], was.missing_at));
+    let is_gone = |it: &&GuardedColumn| {
+        let is_it = |now: &GuardedColumn| now.number == it.number && now.name == it.name;
+        it.number != 0 && !it.is_former() && !columns.iter().any(is_it)
+    };
+    let mut gone: Vec<GuardedColumn> = earlier.iter().filter(is_gone).cloned().collect();
+    // A number that no set-up has seen belongs to a dropped column, which may have been excluded.
+    let first_new = earlier.iter().map(GuardedColumn::attnum).max().unwrap_or(0) + 1;
+    let unseen = first_new..table.numbers.last().copied().unwrap_or(0);
+    let unseen = unseen.filter(|number| !table.numbers.contains(number));
+    gone.extend(unseen.map(|number| GuardedColumn { name: String::new(), number, is_sent: false }));
+    let present = columns.len();
+    columns.extend(earlier.iter().filter(|it| it.is_former() && until > acked.0).cloned());
+    let missing_at = match gone.is_empty() {
+        false => as_of.0,
+        true if columns.len() > present => until,
+        true => 0,
+    };
+    columns.extend(gone.into_iter().map(GuardedColumn::into_former));
+    GuardedTable { oid: table.oid, lineage, columns, missing_at }
+}
+
+fn saved_name(table: &TableName) -> GuardedName {
+    GuardedName { schema: table.schema.clone(), name: table.name.clone() }
 }
 
 fn table_name(saved: &GuardedName) -> TableName {

@@ -3,6 +3,7 @@
 use crate::config::ColumnRules;
 use crate::ingest::pg_io::PgEvent;
 use crate::ingest::postgres_cdc::StreamError;
+use crate::ingest::postgres_cdc::source::errors::change_lsn;
 use crate::ingest::postgres_poll::sql::REWRITTEN;
 use crate::pg_wire::ServerError;
 
@@ -17,15 +18,17 @@ const RAISE: &str = "exec_stmt_raise";
 
 /// An event of a session, without the server's text about data.
 pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
+    let is_of_stream = matches!(event, PgEvent::CopyEnded(_));
     if let PgEvent::Answer(Err(error)) | PgEvent::CopyEnded(Some(error)) = &mut event
         && !rules.lists.is_empty()
     {
-        server_error(error);
+        server_error(error, is_of_stream);
     }
     event
 }
 
-fn server_error(ServerError(error): &mut ServerError) {
+/// An error that `is_of_stream` keeps the position of its change.
+fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
     let is_raised = error.routine.as_deref() == Some(RAISE);
     if !is_raised && WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
         return;
@@ -34,7 +37,8 @@ fn server_error(ServerError(error): &mut ServerError) {
         true => REWRITTEN.to_owned(),
         false => format!("{WITHHELD}; see the server's log"),
     };
-    (error.detail, error.hint, error.where_) = (None, None, None);
+    let change = error.where_.as_deref().and_then(change_lsn).map(|lsn| format!("LSN {lsn}"));
+    (error.detail, error.hint, error.where_) = (None, None, change.filter(|_| is_of_stream));
 }
 
 /// An error of the stream, without the part of a line that it quotes.

@@ -10,6 +10,7 @@ use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
 use crate::ingest::postgres_cdc::{Op, StreamError, TxHead};
 use crate::pg_wire::pgoutput::{Column, OldKind};
 use crate::pg_wire::{ServerError, oid, test_decoding};
+use crate::statefile::guarded::GuardedColumn;
 
 const EXCLUDED: &str = "exclude_columns.users = ['ssn']";
 /// Commits before and after set-up.
@@ -37,7 +38,9 @@ impl Capture {
         let present = (1u16..).zip(columns.split(' ')).filter(|(_, name)| *name != "-");
         let (numbers, columns) =
             present.map(|(number, name)| (number, (name.to_owned(), name != "generated"))).unzip();
-        let table = TableColumns { oid: 7, name, ancestors: Vec::new(), filter, columns, numbers };
+        let (ancestors, partitions, shape) = Default::default();
+        let table =
+            TableColumns { oid: 7, name, ancestors, partitions, shape, filter, columns, numbers };
         if let Some(finding) = self.selector.guard.history.judge(&self.selector.rules, &table) {
             return Err(finding.found);
         }
@@ -84,49 +87,64 @@ fn row<'a>(relation: &'a Relation, op: Op, new: &'a TupleBuilder, lsn: u64) -> R
 }
 
 #[test]
-fn no_change_of_a_tables_columns_sends_an_excluded_one() {
+fn a_live_change_with_other_columns_repeats_set_up_once() {
+    let mut capture = Capture::new(EXCLUDED);
+    assert_eq!(capture.sent((7, "users"), "id ssn name", AFTER), "id name");
+    for columns in ["id ssn name added", "id name ssn", "id name", "id ssn name added"] {
+        assert_eq!(capture.sent((7, "users"), columns, AFTER), "set-up", "{columns}");
+    }
+    assert_ne!(capture.sent((7, "users"), "id ssn name added", AFTER), "set-up");
+    let mut unlisted = Capture::new("header_columns = ['name']");
+    assert_eq!(unlisted.sent((7, "users"), "id ssn other", AFTER), "id ssn other, warning");
+}
+
+#[test]
+fn the_columns_of_an_old_change_are_recognized_by_their_places() {
     let included = "include_columns.users = ['id', 'name']";
-    for (keys, columns, lsn, expected) in [
-        (EXCLUDED, "id ssn name", AFTER, "id name"),
-        (EXCLUDED, "id ssn name added", AFTER, "id name added"),
-        (EXCLUDED, "key ssn", AFTER, "key"),
-        (EXCLUDED, "ssn name", AFTER, "name"),
-        (EXCLUDED, "id tax name", AFTER, "stop"),
-        (EXCLUDED, "id tax name ssn", AFTER, "stop"),
-        (EXCLUDED, "id name ssn", AFTER, "stop"),
-        (EXCLUDED, "ssn id name", AFTER, "stop"),
-        (EXCLUDED, "id name", BEFORE, "id name"),
-        (EXCLUDED, "id tax name", BEFORE, "id name, warning"),
-        ("exclude_columns.users = []", "id dropped name", BEFORE, "id name, warning"),
-        (included, "id tax name added", AFTER, "id name"),
-        (included, "id name other", AFTER, "id name"),
-        (included, "id ssn other", AFTER, "stop"),
-        ("header_columns = ['name']", "id ssn other", AFTER, "id ssn other, warning"),
+    let renamed = "include_columns.users = ['id', 'title']";
+    for (keys, catalog, columns, expected) in [
+        (EXCLUDED, "id ssn name", "id name", "id name"),
+        (EXCLUDED, "id ssn name", "id tax name", "id name, warning"),
+        (EXCLUDED, "id ssn name", "key ssn title", "key title"),
+        (EXCLUDED, "id ssn name", "id ssn name dropped", "id name, warning"),
+        (EXCLUDED, "id ssn name", "id name ssn", "stop"),
+        (EXCLUDED, "id ssn title", "id ssn name", "id name"),
+        (EXCLUDED, "- ssn name added", "id ssn name", "id name"),
+        (EXCLUDED, "- ssn name added", "ssn name added", "name added"),
+        (EXCLUDED, "- ssn name added", "id tax name", "id name, warning"),
+        (EXCLUDED, "id ssn - added", "id ssn name", "id name"),
+        ("exclude_columns.users = ['ssn', 'pin']", "id ssn name code", "id ssn name pin", "stop"),
+        ("exclude_columns.users = []", "id - name", "id ssn name", "id name, warning"),
+        (included, "id ssn name", "id name ssn", "id, warning"),
+        (included, "id tax name", "id ssn name", "id name"),
+        (renamed, "id ssn title", "id ssn name", "id name"),
     ] {
-        let sent = Capture::new(keys).sent((7, "users"), columns, lsn);
-        assert_eq!(sent, expected, "{keys}: {columns}");
+        let first = if keys.starts_with("include") { included } else { EXCLUDED };
+        let mut capture = Capture::new(first);
+        // What the first set-up saw must outlast a second one.
+        for _ in 0..2 {
+            capture = capture.restart(keys);
+            capture.set_up("users", catalog).unwrap();
+        }
+        let sent = capture.sent((7, "users"), columns, BEFORE);
+        assert_eq!(sent, expected, "{keys}: ({columns}) in ({catalog})");
     }
 }
 
 #[test]
-fn each_change_of_the_columns_is_compared_with_the_one_before() {
-    let table = (7, "users");
+fn former_columns_are_saved_in_a_frozen_form_until_their_changes_are_acked() {
     let mut capture = Capture::new(EXCLUDED);
-    assert_eq!(capture.sent(table, "key ssn name", AFTER), "key name");
-    assert_eq!(capture.sent(table, "key ssn name added", AFTER), "key name added");
-    assert!(capture.set_up("users", "key ssn name added").is_ok());
-    assert_eq!(capture.sent(table, "ssn name added", AFTER), "name added");
-    assert_eq!(capture.sent(table, "ssn name added key", AFTER), "name added key");
-
-    // A dropped column leaves no place that the excluded one could take under another name.
-    let mut capture = Capture::new(EXCLUDED);
-    assert_eq!(capture.sent(table, "ssn", AFTER), "");
-    assert_eq!(capture.sent(table, "tax ssn", AFTER), "stop");
-
-    let mut capture = Capture::new("exclude_columns.users = ['ssn', 'generated']");
-    capture.set_up("users", "id ssn name generated").unwrap();
-    assert_eq!(capture.sent(table, "id ssn title added", AFTER), "id title added");
-    assert!(capture.set_up("users", "id ssn title generated added").is_ok());
+    capture.set_up("users", "id ssn title - added").unwrap();
+    let mut saved = capture.selector.guarded();
+    let columns = saved[0].columns.iter().map(|it| (&*it.name, it.number, it.is_sent));
+    let former: Vec<_> = columns.skip(4).collect();
+    assert_eq!(former, [("name", 0x8003, true), ("", 0x8004, false)]);
+    assert_eq!(saved[0].missing_at, BEFORE);
+    saved[0].missing_at = 1;
+    capture.selector = ColumnSelector::new(parse(EXCLUDED).unwrap(), true, saved);
+    capture.set_up("users", "id ssn title - added").unwrap();
+    let saved = capture.selector.guarded();
+    assert_eq!((saved[0].columns.len(), saved[0].missing_at), (4, 0));
 }
 
 #[test]
@@ -162,7 +180,7 @@ fn a_start_refuses_an_excluded_column_under_other_names() {
 }
 
 #[test]
-fn a_start_knows_an_excluded_column_that_only_a_change_has_shown() {
+fn a_start_knows_an_excluded_column_that_an_earlier_build_saved_without_a_number() {
     let keys = "exclude_columns.'public.*' = ['card']";
     for (added, is_accepted) in [
         ("note card later", true),
@@ -173,8 +191,12 @@ fn a_start_knows_an_excluded_column_that_only_a_change_has_shown() {
         ("note pan card", false),
     ] {
         let mut capture = Capture::new(keys);
-        assert_eq!(capture.sent((7, "users"), "id ssn name note card", AFTER), "id ssn name note");
-        let result = capture.restart(keys).set_up("users", &format!("id ssn name {added}"));
+        let mut saved = capture.selector.guarded();
+        let column =
+            |(name, is_sent): (&str, _)| GuardedColumn { name: name.into(), number: 0, is_sent };
+        saved[0].columns.extend([("note", true), ("card", false)].map(column));
+        capture.selector = ColumnSelector::new(parse(keys).unwrap(), true, saved);
+        let result = capture.set_up("users", &format!("id ssn name {added}"));
         assert_eq!(result.is_ok(), is_accepted, "{added}: {result:?}");
     }
 }

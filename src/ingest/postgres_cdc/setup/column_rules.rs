@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::detached::{Orphan, Parent};
 use super::facts::{ColumnFact, read_all};
 use super::finding::{Finding, Level};
 use super::judge::Identities;
@@ -11,6 +12,7 @@ use crate::config::{ColumnRules, Decoder, TableName};
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::history::ColumnHistory;
 use crate::ingest::postgres_cdc::columns::names::{self, Described};
+use crate::ingest::postgres_cdc::columns::shapes::Shape;
 use crate::pg_wire::query::Rows;
 
 /// Precedes the advice for a name that matches nothing, once the slot may hold changes.
@@ -28,11 +30,11 @@ pub(super) struct ColumnCheck {
 
 impl ColumnCheck {
     /// The query about columns. A list also covers the partitions and the inheriting tables of the
-    /// table that it names, so with lists a query about those comes first.
+    /// table that it names, so with lists two queries about those come first.
     pub fn sql(&self, which: Which<'_>) -> String {
         match self.rules.lists.is_empty() {
             true => sql::columns(which),
-            false => format!("{}; {}", sql::ancestors(which), sql::columns(which)),
+            false => [sql::shapes, sql::ancestors, sql::columns].map(|sql| sql(which)).join("; "),
         }
     }
 
@@ -46,30 +48,34 @@ impl ColumnCheck {
         if rules.is_empty() {
             return Ok(Vec::new());
         }
-        let mut lineages: BTreeMap<TableName, Vec<TableName>> = BTreeMap::new();
-        let first = answer.split_last().map_or(answer, |(_, first)| first);
-        for (table, ancestor) in read_all("partitions", first, |row| {
-            Ok((row.table("schema", "name")?, row.table("parent_schema", "parent_name")?))
-        })? {
-            lineages.entry(table.clone()).or_insert_with(|| vec![table]).push(ancestor);
-        }
-        let oids: BTreeMap<&TableName, u32> =
-            catalog.tables.iter().map(|it| (&it.table, it.oid)).collect();
+        let kinship = Kinship::read(answer, catalog)?;
+        let parents = kinship.parents(rules, catalog.columns);
         let (mut findings, mut all, mut tables) = (Vec::new(), Vec::new(), Vec::new());
         for facts in catalog.columns.chunk_by(|one, other| one.table == other.table) {
             let name = facts[0].table.clone();
-            let lineage = lineages.remove(&name).unwrap_or_else(|| vec![name.clone()]);
+            let (mut lineage, oid) = (kinship.lineage(&name), kinship.oids.get(&name).copied());
             let columns: Vec<String> = facts.iter().map(|it| it.name.clone()).collect();
+            let traits = oid.and_then(|oid| kinship.traits.get(&oid));
+            if let (Some(oid), Some(traits), 1) = (oid, traits, lineage.len()) {
+                let orphan =
+                    Orphan { oid, name: &name, columns: &columns, has_moved: traits.has_moved };
+                let (ancestors, finding) = orphan.ancestors(rules, &self.history, &parents);
+                lineage.extend(ancestors);
+                findings.extend(finding);
+            }
             let filter = rules.filter(&lineage);
             let described = Described { names: &lineage, columns: &columns };
             findings.extend(names::revealed(rules, &filter, described));
             let ancestors = lineage[1..].to_vec();
             all.push((lineage, columns));
             // A table that was created after the query about tables is looked up by its first row.
-            let Some(oid) = oids.get(&name).copied() else { continue };
+            let Some(oid) = oid else { continue };
             let numbers = facts.iter().map(|it| it.number).collect();
             let columns = carried(facts, catalog);
-            let table = TableColumns { oid, name, ancestors, filter, columns, numbers };
+            let partitions = kinship.partitions.get(&name).cloned().unwrap_or_default();
+            let shape = traits.map(|it| it.shape);
+            let table =
+                TableColumns { oid, name, ancestors, partitions, shape, filter, columns, numbers };
             findings.extend(self.history.judge(rules, &table));
             findings.extend(excluded_key(&table, facts, catalog));
             tables.push(table);
@@ -86,6 +92,69 @@ impl ColumnCheck {
         findings.extend(tables.iter().filter_map(|table| unpublished_label(rules, table)));
         self.tables = tables;
         Ok(findings)
+    }
+}
+
+/// What [`sql::shapes`] says about one table.
+struct Traits {
+    shape: Shape,
+    has_moved: bool,
+    is_parent: bool,
+}
+
+/// How the captured tables are related.
+#[derive(Default)]
+struct Kinship {
+    oids: BTreeMap<TableName, u32>,
+    traits: BTreeMap<u32, Traits>,
+    ancestors: BTreeMap<TableName, Vec<TableName>>,
+    partitions: BTreeMap<TableName, Vec<(u32, TableName)>>,
+}
+
+impl Kinship {
+    /// Reads the answer to [`ColumnCheck::sql`].
+    fn read(answer: &[Rows], catalog: Identities<'_>) -> Result<Kinship, Finding> {
+        let without_last = |count: usize| &answer[..answer.len().saturating_sub(count)];
+        let traits = read_all("tables", without_last(2), |row| {
+            let (oid, shape) = Shape::read(row)?;
+            let (has_moved, is_parent) = (row.flag("has_moved")?, row.flag("is_parent")?);
+            Ok((oid, Traits { shape, has_moved, is_parent }))
+        })?;
+        let mut kinship = Kinship { traits: traits.into_iter().collect(), ..Kinship::default() };
+        for (table, ancestor) in read_all("partitions", without_last(1), |row| {
+            Ok((row.table("schema", "name")?, row.table("parent_schema", "parent_name")?))
+        })? {
+            kinship.ancestors.entry(table).or_default().push(ancestor);
+        }
+        for table in catalog.tables {
+            kinship.oids.insert(table.table.clone(), table.oid);
+            if !table.is_root {
+                let partitions = kinship.partitions.entry(table.root.clone()).or_default();
+                partitions.push((table.oid, table.table.clone()));
+            }
+        }
+        Ok(kinship)
+    }
+
+    /// The table's name, followed by those of the tables that it is a part of.
+    fn lineage(&self, table: &TableName) -> Vec<TableName> {
+        let ancestors = self.ancestors.get(table).into_iter().flatten();
+        std::iter::once(table).chain(ancestors).cloned().collect()
+    }
+
+    /// The parents with a list. A partition stands in for a root that is not captured itself.
+    fn parents(&self, rules: &ColumnRules, columns: &[ColumnFact]) -> Vec<Parent> {
+        let mut parents = BTreeMap::new();
+        for facts in columns.chunk_by(|one, other| one.table == other.table) {
+            let traits = self.oids.get(&facts[0].table).and_then(|oid| self.traits.get(oid));
+            let is_parent = traits.is_some_and(|it| it.is_parent);
+            let lineage = self.lineage(&facts[0].table).split_off(usize::from(!is_parent));
+            if !rules.filter(&lineage).is_empty() && (is_parent || !parents.contains_key(&lineage))
+            {
+                parents.insert(lineage, facts.iter().map(|it| it.name.clone()).collect::<Vec<_>>());
+            }
+        }
+        parents.into_iter().map(|(lineage, columns)| Parent { lineage, columns }).collect()
     }
 }
 

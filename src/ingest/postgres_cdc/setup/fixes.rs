@@ -1,6 +1,7 @@
 //! The steps that several findings advise, as templates of [`crate::status::advice`].
 
 use crate::config::{TableName, Tables};
+use crate::pg_wire::Lsn;
 use crate::status::advice::{sql_name, toml_text};
 
 /// Continues after missing changes.
@@ -11,11 +12,30 @@ pub const ACCEPT: &str = "go on with `tidegate run --config <config> --accept-ga
 pub const RESET: &str = "forget the position with `tidegate state reset --config <config> --source \
                          <source> --yes`, then `tidegate run --config <config>`";
 
-/// Passes a transaction that cannot be read.
+/// Passes a transaction that cannot be read, if nothing says which one it is.
 pub const SKIP: &str = "no change of row or publication reaches what is in the log: skip to its \
     end with `SELECT pg_replication_slot_advance('<slot>', pg_current_wal_lsn())` (on a standby \
     with pg_last_wal_replay_lsn(); the LSN of the transaction's commit skips less), copy the \
     skipped rows by hand, and go on with `tidegate run --config <config> --accept-gap=<source>`";
+
+/// Passes one transaction. `end` is an SQL expression for a position just behind its commit.
+pub fn skip_to(end: &str) -> String {
+    format!(
+        "no change of row or publication reaches what is in the log: skip that transaction with \
+         `SELECT pg_replication_slot_advance('<slot>', {end})`, copy its rows by hand, and go on \
+         with `tidegate run --config <config> --accept-gap=<source>`"
+    )
+}
+
+/// An SQL expression for the end of the transaction that has the change at `lsn`. It reads a
+/// temporary copy of the slot with test_decoding, which applies no filter and no encoding.
+pub fn end_of_transaction(lsn: Lsn) -> String {
+    format!(
+        "(SELECT max(lsn) FROM (SELECT lsn, bool_or(lsn = '{lsn}') OVER (PARTITION BY xid::text) \
+         AS is_it FROM pg_logical_slot_peek_binary_changes((pg_copy_logical_replication_slot(\
+         '<slot>', 'tidegate_skip', true, 'test_decoding')).slot_name, NULL, NULL)) c WHERE is_it)"
+    )
+}
 
 /// Replaces the slot.
 pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')` and go \

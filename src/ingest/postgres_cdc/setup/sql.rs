@@ -8,6 +8,8 @@ use super::failover::{self, STANDBY_SLOTS};
 use super::fixes::quoted;
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, TableName};
+use crate::ingest::postgres_cdc::columns::shapes::SHAPE;
+use crate::ingest::postgres_cdc::partitions::HAS_MOVED;
 use crate::ingest::postgres_cdc::schemas::selects;
 use crate::pg_wire::money;
 use crate::pg_wire::query::quote_literal;
@@ -234,6 +236,16 @@ pub fn columns(which: Which<'_>) -> String {
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
          WHERE {} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY 1, 2, a.attnum",
+        which.condition()
+    )
+}
+
+/// The shape of each table, and whether it may have had a parent or a child.
+pub(super) fn shapes(which: Which<'_>) -> String {
+    format!(
+        "SELECT {SHAPE}, {HAS_MOVED} AS has_moved, \
+         c.relkind = 'p' OR c.relhassubclass AS is_parent FROM pg_catalog.pg_class c \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {}",
         which.condition()
     )
 }

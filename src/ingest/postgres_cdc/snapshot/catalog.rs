@@ -2,9 +2,10 @@
 //!
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
-use crate::config::TableName;
+use crate::config::{ColumnFilter, TableName};
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
 use crate::ingest::postgres_cdc::setup::{Finding, LOCK_TIMEOUT, fixes};
+use crate::pg_wire::oid;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;
 
@@ -22,8 +23,12 @@ pub(crate) struct Layout {
     pub filter: Option<String>,
     /// The published columns, in table order.
     pub columns: Vec<LayoutColumn>,
-    /// In index order.
+    /// In index order. For a table without a key, the system columns that locate a row.
     pub key: Vec<KeyColumn>,
+    /// Set for a table without a key: identifies its files, in whose order it is read.
+    pub files: Option<String>,
+    /// LOCK TABLE needs a privilege on the whole table.
+    pub may_lock: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +39,8 @@ pub(crate) struct LayoutColumn {
     pub modifier: i32,
     /// The schema and name that a Type message gives for a type that is not builtin.
     pub type_name: Option<(String, String)>,
+    /// False for an excluded column, which need not be granted.
+    pub is_read: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +103,11 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
          p.found IS TRUE AS is_published, p.rowfilter AS filter, current_user AS role, \
          pg_catalog.pg_is_in_recovery() AS is_standby, \
          pg_catalog.has_schema_privilege(n.oid, 'USAGE') AS may_use, \
-         pg_catalog.has_table_privilege(c.oid, 'SELECT') AS may_select, \
+         pg_catalog.has_table_privilege(c.oid, 'SELECT') AS may_lock, \
+         pg_catalog.has_column_privilege(c.oid, a.attnum, 'SELECT') AS may_select, \
+         pg_catalog.has_column_privilege(c.oid, 'ctid', 'SELECT') AS may_select_ctid, \
+         pg_catalog.has_column_privilege(c.oid, 'tableoid', 'SELECT') AS may_select_tableoid, \
+         CASE WHEN i.indkey IS NULL THEN ({FILES}) END AS files, \
          pg_catalog.row_security_active(c.oid) AS has_policy, \
          a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
          a.atttypmod AS modifier, COALESCE(t.base_oid, a.atttypid) AS base_oid, \
@@ -120,6 +131,13 @@ const BASE_TYPE: &str = "WITH RECURSIVE chain (id) AS (SELECT a.atttypid UNION \
     JOIN pg_catalog.pg_namespace s ON s.oid = b.typnamespace \
     WHERE b.typtype <> 'd' AND a.atttypid >= 10000";
 
+/// A hash of the files of table `c`, if its changes identify a row by all of its values.
+const FILES: &str = "SELECT pg_catalog.hashtextextended(pg_catalog.concat(pg_catalog.array_agg(\
+    f.relfilenode ORDER BY f.oid)), 0) FROM pg_catalog.pg_class f WHERE f.relkind = 'r' \
+    AND f.oid IN (SELECT c.oid UNION SELECT relid FROM pg_catalog.pg_partition_tree(c.oid)) \
+    HAVING pg_catalog.bool_and(f.relreplident = 'f') IS NOT FALSE AND NOT EXISTS (SELECT \
+    FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid AND x.indisprimary)";
+
 /// The replica identity index of table `c`, or else its primary key.
 const KEY_INDEX: &str = "SELECT x.indkey, x.indnkeyatts, x.indclass, x.indcollation \
     FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid AND x.indisvalid AND x.indimmediate \
@@ -133,7 +151,11 @@ const KEY_PLACE: &str = "SELECT place, (SELECT s.nspname FROM pg_catalog.pg_opcl
     WHERE i.indkey[place] = a.attnum LIMIT 1";
 
 /// The layout in the answer to [`describe_sql`], or why the table cannot be read.
-pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Finding> {
+pub(crate) fn judge(
+    table: &TableName,
+    filter: &ColumnFilter,
+    answer: &[Rows],
+) -> Result<Layout, Finding> {
     let first = records(WHAT, answer).next();
     let Some(first) = first.filter(|row| row.value("is_published") == Some("t")) else {
         return Err(Finding::refusal(
@@ -143,8 +165,8 @@ pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Findin
             "create the table and add it to the publication",
         ));
     };
-    judge_access(table, first)?;
-    let (mut columns, mut key) = (Vec::new(), Vec::new());
+    judge_server(table, first)?;
+    let (mut columns, mut key, mut denied) = (Vec::new(), Vec::new(), Vec::new());
     for row in records(WHAT, answer).filter(|row| row.value("column").is_some()) {
         let (name, type_oid) = (row.text("column")?, row.parsed("type_oid")?);
         let is_sent = row.flag("is_sent")?;
@@ -160,34 +182,64 @@ pub(crate) fn judge(table: &TableName, answer: &[Rows]) -> Result<Layout, Findin
         let type_name = row.value("type_schema").zip(row.value("type_name"));
         let type_name = type_name.map(|(schema, name)| (schema.to_owned(), name.to_owned()));
         let modifier = row.optional("modifier")?.unwrap_or(-1);
-        columns.extend(is_sent.then_some(LayoutColumn { name, type_oid, modifier, type_name }));
-    }
-    if key.is_empty() {
-        return Err(Finding::refusal(
-            "snapshot_key",
-            format!("{table} has no key in whose order a snapshot can read it"),
-            "a primary key that is not deferrable, or a replica identity index",
-            format!(
-                "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
-                 (<columns>);`; or give it a unique index and REPLICA IDENTITY USING INDEX",
-                fixes::quoted(table)
-            ),
-        ));
+        let is_read = filter.sends(&name) || row.value("key_place").is_some();
+        denied.extend((is_sent && is_read && !row.flag("may_select")?).then(|| sql_name(&name)));
+        let column = LayoutColumn { name, type_oid, modifier, type_name, is_read };
+        columns.extend(is_sent.then_some(column));
     }
     key.sort_by_key(|(place, _)| *place);
+    let mut key: Vec<KeyColumn> = key.into_iter().map(|(_, column)| column).collect();
+    let (files, is_partitioned) = (first.optional("files")?, first.flag("is_partitioned")?);
+    if files.is_some() {
+        key = location(is_partitioned);
+        let is_granted = |name: &String| first.value(&format!("may_select_{name}")) == Some("t");
+        denied.extend(key.iter().map(|it| it.name.clone()).filter(|name| !is_granted(name)));
+    }
+    judge_access(table, first, filter, &denied)?;
+    if key.is_empty() {
+        return Err(without_key(table));
+    }
     Ok(Layout {
         table: table.clone(),
         oid: first.parsed("oid")?,
-        is_partitioned: first.flag("is_partitioned")?,
+        is_partitioned,
         identity: first.text("identity")?.bytes().next().unwrap_or(0),
         filter: first.value("filter").map(str::to_owned),
         columns,
-        key: key.into_iter().map(|(_, column)| column).collect(),
+        key,
+        files,
+        may_lock: first.flag("may_lock")?,
     })
 }
 
-fn judge_access(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
-    let (role, quoted) = (sql_name(&row.text("role")?), fixes::quoted(table));
+/// The system columns that give the place of a row.
+fn location(is_partitioned: bool) -> Vec<KeyColumn> {
+    let column = |(name, type_oid): (&str, u32)| KeyColumn {
+        name: name.to_owned(),
+        type_oid,
+        base_oid: type_oid,
+        collation: None,
+        operator_schema: "pg_catalog".to_owned(),
+    };
+    let partition = is_partitioned.then_some(("tableoid", oid::OID));
+    [("ctid", oid::TID)].into_iter().chain(partition).map(column).collect()
+}
+
+fn without_key(table: &TableName) -> Finding {
+    Finding::refusal(
+        "snapshot_key",
+        format!("{table} has no key in whose order a snapshot can read it"),
+        "a primary key that is not deferrable, a replica identity index, or REPLICA IDENTITY FULL \
+         without a primary key",
+        format!(
+            "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
+             (<columns>);`; or give it such an identity; or name it in snapshot_exclude",
+            fixes::quoted(table)
+        ),
+    )
+}
+
+fn judge_server(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
     if row.flag("is_standby")? {
         return Err(Finding::refusal(
             "snapshot_standby",
@@ -196,16 +248,29 @@ fn judge_access(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
             "connect the capture to the primary, or promote this server",
         ));
     }
-    if !row.flag("may_use")? || !row.flag("may_select")? {
+    Ok(())
+}
+
+/// `denied`: the columns to read that the role may not.
+fn judge_access(
+    table: &TableName,
+    row: Record<'_>,
+    filter: &ColumnFilter,
+    denied: &[String],
+) -> Result<(), Finding> {
+    let (role, quoted) = (sql_name(&row.text("role")?), fixes::quoted(table));
+    if !row.flag("may_use")? || !denied.is_empty() {
         let schema = sql_name(&table.schema);
+        let select = match (filter.is_empty(), denied) {
+            (true, _) => format!(" GRANT SELECT ON {quoted} TO {role};"),
+            (false, []) => String::new(),
+            (false, _) => format!(" GRANT SELECT ({}) ON {quoted} TO {role};", denied.join(", ")),
+        };
         return Err(Finding::refusal(
             "snapshot_privilege",
             format!("role {role} may not read {table}"),
-            "USAGE on the schema and SELECT on the whole table",
-            format!(
-                "run `GRANT USAGE ON SCHEMA {schema} TO {role}; \
-                 GRANT SELECT ON {quoted} TO {role};`"
-            ),
+            "USAGE on the schema and SELECT on the columns that are sent",
+            format!("run `GRANT USAGE ON SCHEMA {schema} TO {role};{select}`"),
         ));
     }
     if row.flag("has_policy")? {
@@ -235,7 +300,13 @@ impl Layout {
         let column = |it: &KeyColumn| {
             format!("{} {}", it.type_oid, it.collation.as_deref().unwrap_or_default())
         };
-        self.key.iter().map(column).collect::<Vec<_>>().join(",")
+        self.key.iter().map(column).chain(self.files.clone()).collect::<Vec<_>>().join(",")
+    }
+
+    /// The columns by which a change is matched to a row: the key, or else all that are read.
+    pub fn matched_names(&self) -> Vec<String> {
+        let read = self.columns.iter().filter(|it| it.is_read).map(|it| it.name.clone());
+        if self.files.is_some() { read.collect() } else { self.key_names() }
     }
 
     pub fn key_names(&self) -> Vec<String> {

@@ -9,6 +9,8 @@
 //! 3. Once the stream has passed the watermark, the rows are sent as they arrive. A row is left out
 //!    if the stream has delivered a change of its key that the chunk cannot see.
 //!
+//! A table without a key is read in the order of its file, and a row is its own key in step 3.
+//!
 //! [`catalog`] judges a table, [`sql`] writes the statements, [`window`] holds the changes that a
 //! chunk may not see, and [`queue`] holds the tables with their cursors.
 

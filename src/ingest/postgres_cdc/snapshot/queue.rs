@@ -305,6 +305,10 @@ impl Queue {
         next.ok_or_else(|| open().map(|entry| entry.retry_at).min())
     }
 
+    pub fn has(&self, table: &TableName) -> bool {
+        self.all().any(|entry| table.is(&entry.saved.schema, &entry.saved.name))
+    }
+
     pub fn get(&mut self, id: u64) -> Option<&mut Entry> {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }

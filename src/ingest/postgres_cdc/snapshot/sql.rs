@@ -55,22 +55,49 @@ pub fn writers(layout: &Layout) -> String {
     )
 }
 
+fn qualified(layout: &Layout) -> String {
+    [&layout.table.schema, &layout.table.name].map(|it| quote_identifier(it)).join(".")
+}
+
 fn table_name(layout: &Layout) -> String {
-    let only = if layout.is_partitioned { "" } else { "ONLY " };
-    let [schema, name] = [&layout.table.schema, &layout.table.name].map(|it| quote_identifier(it));
-    format!("{only}{schema}.{name}")
+    format!("{}{}", if layout.is_partitioned { "" } else { "ONLY " }, qualified(layout))
 }
 
 /// Begins a chunk. The last two results are that of `describe` and the snapshot.
 ///
 /// The lock comes first, because a table that is rewritten looks empty to an older snapshot.
+/// A role with column grants can take it only with a query, which takes the snapshot before it. So
+/// the result tells whether the snapshot `is_current`: no DDL has come in between.
+///
 /// Without a condition, sorting is disabled: stale statistics could make each chunk sort the table.
+/// A table without a key is read in the order of its file, which an index would not keep.
 pub fn begin(layout: &Layout, describe: &str, has_condition: bool) -> String {
+    let (table, has_key) = (table_name(layout), layout.files.is_none());
+    let (lock, is_current) = match layout.may_lock {
+        true => (format!("LOCK TABLE {table} IN ACCESS SHARE MODE"), "true".to_owned()),
+        false => (format!("SELECT FROM {table} LIMIT 0"), is_current(layout)),
+    };
     format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK TABLE {} IN ACCESS SHARE MODE; \
-         {describe}; SELECT {SNAPSHOT}, {SERVER}, \
-         pg_catalog.set_config('enable_sort', '{has_condition}', true)",
-        table_name(layout)
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {lock}; \
+         {describe}; SELECT {SNAPSHOT}, {SERVER}, {is_current} AS is_current, \
+         pg_catalog.set_config('enable_sort', '{has_condition}', true), \
+         pg_catalog.set_config('enable_indexscan', '{has_key}', true), \
+         pg_catalog.set_config('synchronize_seqscans', 'off', true)"
+    )
+}
+
+/// Compares the files and names in the snapshot with those of functions that see the latest ones.
+fn is_current(layout: &Layout) -> String {
+    let (relations, name) = (relations(layout), quote_literal(&qualified(layout)));
+    format!(
+        "pg_catalog.to_regclass({name})::pg_catalog.oid = {oid}::pg_catalog.oid \
+         AND NOT EXISTS (SELECT FROM ({relations}) r (id) LEFT JOIN pg_catalog.pg_class c \
+         ON c.oid = id WHERE NULLIF(relfilenode, 0) IS DISTINCT FROM \
+         pg_catalog.pg_relation_filenode(id)) AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute \
+         WHERE attrelid = {oid}::pg_catalog.oid AND attnum > 0 AND NOT attisdropped \
+         AND attname <> (pg_catalog.pg_identify_object_as_address(\
+         'pg_catalog.pg_class'::pg_catalog.regclass, attrelid, attnum)).object_names[3])",
+        oid = layout.oid
     )
 }
 
@@ -112,15 +139,18 @@ pub(super) fn select<'a>(
     range: Range<'a>,
 ) -> (String, Vec<&'a [u8]>) {
     let key = &layout.key;
-    let others = layout.columns.iter().map(|column| &column.name);
+    let others = layout.columns.iter().filter(|it| it.is_read).map(|column| &column.name);
     let others = others.filter(|name| key.iter().all(|column| column.name != **name));
     let names = key.iter().map(|column| &column.name).chain(others);
     let columns: Vec<String> = names.map(|name| quote_identifier(name)).collect();
+    // The server does not know that it scans one file in the order of `ctid`, and would sort it.
+    let is_in_order = layout.files.is_some() && !layout.is_partitioned;
+    let order = if is_in_order { String::new() } else { format!(" ORDER BY {}", ordered(key)) };
     let (bound, keys, tail) = match range {
         Range::After(cursor, limit) => (
             cursor.map(|_| after(key)),
             cursor.into_iter().collect(),
-            format!(" ORDER BY {} LIMIT {limit}", ordered(key)),
+            format!("{order} LIMIT {limit}"),
         ),
         Range::Keys(keys) => {
             let one = |number: usize| equal(key, number * key.len());

@@ -39,6 +39,7 @@ fn layout(key: &[(&str, &str)]) -> Layout {
         type_oid: 25,
         modifier: -1,
         type_name: None,
+        is_read: true,
     };
     let key_column = |(name, schema): &(&str, &str)| KeyColumn {
         name: (*name).into(),
@@ -53,6 +54,8 @@ fn layout(key: &[(&str, &str)]) -> Layout {
         is_partitioned: false,
         identity: b'd',
         filter: None,
+        files: None,
+        may_lock: true,
         columns: ["v"].into_iter().chain(key.iter().map(|it| it.0)).map(column).collect(),
         key: key.iter().map(key_column).collect(),
     }

@@ -95,11 +95,16 @@ fn write_key<'a>(
     out.clear();
     for name in names {
         let index = row.relation.columns.iter().position(|column| column.name == *name);
-        let Some(Column::Text(text)) = index.and_then(&value) else {
-            out.clear();
-            return false;
-        };
-        put_value(out, text);
+        match index.and_then(&value) {
+            Some(Column::Text(text)) => put_value(out, text),
+            Some(Column::Null) if row.relation.identity == b'f' => {
+                out.extend((-1_i32).to_be_bytes())
+            }
+            _ => {
+                out.clear();
+                return false;
+            }
+        }
     }
     true
 }

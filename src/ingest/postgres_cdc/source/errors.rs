@@ -6,7 +6,7 @@ use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::columns::redact;
 use crate::ingest::postgres_cdc::setup::{
-    Finding, Level, Poison, StreamFailure, of_passing_login, of_stream_error,
+    Finding, Level, Poison, StreamFailure, fixes, of_passing_login, of_stream_error,
 };
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
@@ -46,6 +46,25 @@ pub(crate) fn disconnected(cause: &PgConnError) -> SourceError {
         }
         (PgConnError::Tls { .. }, _) => SourceError::Retry(reason::TLS_FAILED, cause.to_string()),
         _ => SourceError::Retry(reason::UPSTREAM_UNREACHABLE, cause.to_string()),
+    }
+}
+
+/// The position in the context of an error that the server raised while it decoded a change.
+pub(crate) fn change_lsn(context: &str) -> Option<Lsn> {
+    let words = context.lines().last()?.split(|it: char| !it.is_ascii_hexdigit() && it != '/');
+    words.rev().find_map(|word| word.parse().ok())
+}
+
+/// Narrows the advice to skip WAL down to one transaction: the one that ends at `end`, or else the
+/// one with the `change`. Earlier ones are delivered first, since the advice would skip them too.
+pub(super) fn skip_one(error: SourceError, end: Option<Lsn>, change: Option<Lsn>) -> SourceError {
+    match error {
+        SourceError::Fatal(reason, detail) if detail.contains(fixes::SKIP) => {
+            let end = end.map(|end| format!("'{end}'")).or(change.map(fixes::end_of_transaction));
+            let fix = end.map_or(fixes::SKIP.to_owned(), |end| fixes::skip_to(&end));
+            SourceError::BadMessage(reason, detail.replace(fixes::SKIP, &fix))
+        }
+        other => other,
     }
 }
 

@@ -117,6 +117,7 @@ impl PostgresCdc {
             encoder: RowEncoder::new(&plan),
             errors: StreamErrors::default(),
             snapshots: Snapshots::new(id, plan.clone()),
+            shapes: Default::default(),
             must_seal: false,
         };
         inner.progress.rewind(inner.slot.position());
@@ -158,9 +159,9 @@ impl PostgresCdc {
         (self.inner.slot.is_failover, self.inner.slot.lease) = (options.failover, options.lease);
     }
 
-    /// Continues the `saved` snapshots. `is_initial`: every captured table gets one.
-    pub fn use_snapshots(&mut self, saved: SavedSnapshots, is_initial: bool) {
-        self.inner.snapshots.restore(saved, is_initial);
+    /// Continues the `saved` snapshots.
+    pub fn use_snapshots(&mut self, saved: SavedSnapshots, options: &CaptureOptions) {
+        self.inner.snapshots.restore(saved, options);
     }
 
     fn stream_input(&self) -> Input {
@@ -223,7 +224,7 @@ impl PostgresCdc {
                 let from = *from;
                 self.domains = setup.domains();
                 let tables = setup.take_table_columns();
-                let must_save = self.inner.encoder.learn_tables(tables, done.wal_end, from);
+                let must_save = self.inner.learn_tables(tables, done.wal_end, from);
                 return self.finish_setup(cx, *done, from, must_save);
             }
             Step::Refused(refusal) => return Err(refused(*refusal.0)),
@@ -357,7 +358,7 @@ impl PostgresCdc {
                 return inner.handle_signal(cx, signal);
             }
             PgEvent::Skipped { .. } => {}
-            PgEvent::CopyEnded(Some(error)) => return Err(self.stream_error(&error)),
+            PgEvent::CopyEnded(Some(error)) => return Err(inner.stream_error(&error)),
             PgEvent::CopyEnded(None) => {
                 let detail = "the server ended the stream; it may be shutting down".to_owned();
                 return Err(SourceError::Retry(reason::UPSTREAM_ENDED_STREAM, detail));
@@ -375,7 +376,7 @@ impl PostgresCdc {
     ) -> Outcome {
         match query {
             Query::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
-            Query::StartReplication => answer.map(drop).map_err(|error| self.stream_error(&error)),
+            Query::StartReplication => answer.map(drop).map_err(|it| self.inner.stream_error(&it)),
             Query::Slot => {
                 if let (true, Ok(rows)) = (self.is_streaming(), &answer) {
                     self.inner.slot.review_standbys(cx, failover::awaited_standby(rows));
@@ -387,6 +388,7 @@ impl PostgresCdc {
             }
             _ if !self.is_streaming() => Ok(()),
             Query::TableNames => self.names.handle_answer(cx, &mut self.inner, answer),
+            Query::Shape => self.inner.shapes.handle_answer(answer),
             Query::Tables => {
                 self.inner.snapshots.handle_tables(cx, answer);
                 Ok(())
@@ -429,14 +431,10 @@ impl PostgresCdc {
             }
             (Phase::Stopped, _) if cx.is_idle => inner.sessions.handle_monitor_error(cx, cause),
             (Phase::Stopped | Phase::Draining, _) => {}
-            (Phase::Streaming, Some(error)) => return Err(self.stream_error(error)),
+            (Phase::Streaming, Some(error)) => return Err(inner.stream_error(error)),
             _ => return Err(inner.slot.disconnected(cause)),
         }
         Ok(())
-    }
-
-    fn stream_error(&mut self, error: &ServerError) -> SourceError {
-        self.inner.errors.of_server(&self.plan.slot, error, self.inner.progress.received())
     }
 }
 

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use super::encoder::RowEncoder;
-use super::errors::StreamErrors;
+use super::errors::{self, StreamErrors};
 use super::progress::{Abandonable, Progress};
 use super::reader::{Next, ReadError, Reader, Signal};
 use super::sessions::{Query, Sessions};
@@ -16,13 +16,15 @@ use super::snapshots::Snapshots;
 use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgCommand;
+use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::columns::shapes::Shapes;
 use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::ingest::postgres_cdc::{Position, StreamError};
 use crate::ingest::source::{Polled, SourceError};
-use crate::pg_wire::Lsn;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::replication::{copy_done, status_update};
+use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::status::reason;
 
@@ -38,11 +40,28 @@ pub(super) struct Replication {
     pub encoder: RowEncoder,
     pub errors: StreamErrors,
     pub snapshots: Snapshots,
+    pub shapes: Shapes,
     /// The batch must end at the next opportunity.
     pub must_seal: bool,
 }
 
 impl Replication {
+    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether what
+    /// is saved of their columns has changed.
+    pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
+        self.shapes = Shapes::new(&tables);
+        self.snapshots.learn_tables(&self.encoder.rules, &tables);
+        self.encoder.learn_tables(tables, as_of, acked)
+    }
+
+    /// The server has refused START_REPLICATION, or has ended the stream with an error.
+    pub fn stream_error(&mut self, error: &ServerError) -> SourceError {
+        let failed = self.errors.of_server(&self.slot.entry.slot, error, self.progress.received());
+        let change = error.0.where_.as_deref().and_then(errors::change_lsn);
+        let change = change.filter(|_| !self.slot.reads_lines());
+        errors::skip_one(failed, self.reader.stream.behind_open(), change)
+    }
+
     /// Appends rows until the batch must be sealed or the input is used up.
     pub fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         let polled = self.append(cx);
@@ -58,6 +77,13 @@ impl Replication {
             }
             if cx.batch.should_yield() {
                 return Ok(Polled::More);
+            }
+            for described in [self.reader.stream.described().take(), self.snapshots.begun.take()] {
+                described.into_iter().for_each(|oid| self.shapes.handle_described(oid));
+            }
+            if let Some(sql) = self.shapes.question() {
+                self.sessions.query.query_once(cx, Query::Shape, sql);
+                return Ok(Polled::Idle);
             }
             if is_watched && self.snapshots.append(cx, &mut self.encoder)? {
                 continue;
@@ -95,7 +121,9 @@ impl Replication {
                 Ok(signal) => self.handle_signal(cx, signal)?,
                 Err(error) => return Err(self.fail(error)),
             }
-            if self.must_seal || cx.batch.should_yield() || self.reader.stream.has_more() {
+            let stream = &mut self.reader.stream;
+            let must_pause = stream.has_more() || stream.described().is_some();
+            if self.must_seal || cx.batch.should_yield() || must_pause {
                 self.reader.buffer.put_back(chunk.slice_ref(messages.rest()));
                 break;
             }
@@ -153,7 +181,8 @@ impl Replication {
                     let (reason, detail) = self.slot.dispute(*oid, &now, &error.to_string());
                     return SourceError::BadMessage(reason, detail);
                 }
-                self.errors.of_message(&error, self.progress.received())
+                let failed = self.errors.of_message(&error, self.progress.received());
+                errors::skip_one(failed, self.reader.stream.behind_open(), None)
             }
         }
     }

@@ -32,6 +32,8 @@ pub(super) enum Query {
     Slot,
     TableNames,
     CommitLog,
+    /// Whether a table is still as set-up saw it.
+    Shape,
     /// The tables that get a snapshot.
     Tables,
     /// The watermark of the chunk with this number.

@@ -15,6 +15,7 @@ use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres_cdc::membership::{GAP_PREFIX, Membership};
+use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::{Roster, Selection};
 use crate::ingest::postgres_cdc::setup::{
     Finding, Gap, LOCK_TIMEOUT, Level, Names, Saved, failover, fixes,
@@ -33,6 +34,7 @@ pub(super) struct Slot {
     pub entry: CaptureState,
     membership: Membership,
     roster: Roster,
+    partitions: Partitions,
     /// The end of the WAL at the latest set-up.
     set_up_at: Lsn,
     /// The latest survey found that a configured schema was renamed.
@@ -69,11 +71,13 @@ impl Slot {
         let durable = Lsn(entry.end_lsn);
         let membership = Membership::take(&mut entry.tables);
         let roster = Roster::take(&mut entry.tables);
+        let partitions = Partitions::take(&mut entry.tables);
         Slot {
             plan,
             entry,
             membership,
             roster,
+            partitions,
             set_up_at: Lsn::INVALID,
             has_renamed_schema: false,
             was_empty: false,
@@ -109,6 +113,7 @@ impl Slot {
         self.saving = Lsn(self.entry.end_lsn);
         let mut entry = self.entry.clone().consistent();
         entry.tables.extend(self.membership.saved().chain(self.roster.saved()));
+        entry.tables.extend(self.partitions.saved());
         entry
     }
 
@@ -240,7 +245,9 @@ impl Slot {
             return names;
         }
         let members = (!self.reads_lines()).then(|| self.membership.sql(&self.plan.publication));
-        let statements: Vec<String> = [members, survey, names].into_iter().flatten().collect();
+        let partitions = (!self.reads_lines()).then(|| Partitions::sql(&self.plan.publication));
+        let statements: Vec<String> =
+            [members, partitions, survey, names].into_iter().flatten().collect();
         Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
     }
 
@@ -299,6 +306,10 @@ impl Slot {
     /// Records a gap for the members that have returned, and reports those that are missing.
     pub fn review_members(&mut self, cx: &mut SourceCtx<'_>, rows: &[Rows]) -> Result<(), Finding> {
         let of_schemas = self.review_schemas(cx, rows)?;
+        if let Some(warnings) = self.partitions.review(rows, &self.plan.tables)? {
+            warnings.iter().for_each(|it| cx.warn(format!("{}: {it}", it.code)));
+            cx.request(Action::Save);
+        }
         let CapturePlan { publication, tables, .. } = &*self.plan;
         let review =
             self.membership.review(rows, (publication, tables), Lsn(self.entry.end_lsn))?;

@@ -10,15 +10,18 @@ mod scan;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::HashMap;
+
 use self::scan::{Interruption, Links, Purpose, Scan};
 use super::encoder::RowEncoder;
 use super::sessions::Session;
 use super::{Answer, Outcome};
 use crate::batch::FeedId;
-use crate::config::{CapturePlan, Decoder};
+use crate::config::{CaptureOptions, CapturePlan, ColumnFilter, ColumnRules, Decoder, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnId, PgEvent};
 use crate::ingest::pg_session;
+use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::snapshot::queue::Queue;
 use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
 use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
@@ -41,6 +44,13 @@ const RESUME: Duration = Duration::from_millis(100);
 pub(super) struct Snapshots {
     plan: Arc<CapturePlan>,
     pub queue: Queue,
+    /// The tables that get no initial snapshot.
+    excluded: Vec<TableName>,
+    rules: Arc<ColumnRules>,
+    /// The lists of the tables that set-up has found, including those of their ancestors.
+    filters: HashMap<TableName, ColumnFilter>,
+    /// The table of the chunk that has just begun, until the caller takes it.
+    pub begun: Option<u32>,
     session: pg_session::Session<Purpose>,
     scan: Option<Box<Scan>>,
     /// The table that was read last, by its id in the queue.
@@ -66,6 +76,10 @@ impl Snapshots {
         Snapshots {
             plan,
             queue: Queue::default(),
+            excluded: Vec::new(),
+            rules: Arc::default(),
+            filters: HashMap::new(),
+            begun: None,
             session: pg_session::Session::new(PgConnId::third(feed)),
             scan: None,
             current: None,
@@ -80,9 +94,20 @@ impl Snapshots {
         }
     }
 
-    pub fn restore(&mut self, saved: saved::Snapshots, is_initial: bool) {
-        let tables = &self.plan.tables;
+    pub fn restore(&mut self, mut saved: saved::Snapshots, options: &CaptureOptions) {
+        self.excluded.clone_from(&options.snapshot_exclude);
+        let is_excluded = |it: &saved::TableSnapshot| {
+            !it.is_requested && self.excluded.iter().any(|table| table.is(&it.schema, &it.name))
+        };
+        saved.tables.retain(|table| !is_excluded(table));
+        let (tables, is_initial) = (&self.plan.tables, options.has_initial_snapshot);
         self.queue = Queue::new(saved, is_initial, |schema, name| tables.includes(schema, name));
+    }
+
+    /// Takes the tables that a set-up has found.
+    pub fn learn_tables(&mut self, rules: &Arc<ColumnRules>, tables: &[TableColumns]) {
+        self.rules = rules.clone();
+        self.filters = tables.iter().map(|it| (it.name.clone(), it.filter.clone())).collect();
     }
 
     pub fn owns(&self, conn: PgConnId) -> bool {
@@ -145,6 +170,7 @@ impl Snapshots {
             return;
         };
         tables.retain(|(_, table)| self.plan.tables.includes(&table.schema, &table.name));
+        tables.retain(|(_, table)| !self.excluded.contains(table) || self.queue.has(table));
         let followed = self.queue.follow(&tables);
         for table in followed.dropped {
             cx.warn(format!("the snapshot of {table} ends unfinished: the table is not captured"));
@@ -260,9 +286,14 @@ impl Snapshots {
                 (Some(Purpose::ConnectionCheck), _) => {}
                 (_, Err(error)) => self.interrupt(cx, Interruption::of_error(&error)),
                 (None | Some(Purpose::Settings | Purpose::End), _) => {}
-                (Some(purpose), Ok(rows)) => self.with_scan(cx, query, |scan, cx, links| {
-                    scan.handle_answer(cx, links, purpose, &rows)
-                }),
+                (Some(purpose), Ok(rows)) => {
+                    self.with_scan(cx, query, |scan, cx, links| {
+                        scan.handle_answer(cx, links, purpose, &rows)
+                    });
+                    if purpose == Purpose::Begin {
+                        self.begun = self.scan.as_deref().and_then(Scan::oid);
+                    }
+                }
             },
             event => {
                 let Some(scan) = &mut self.scan else { return Ok(()) };
@@ -312,9 +343,13 @@ impl Snapshots {
         self.current = Some(entry.id);
         self.session.dial(cx, &self.plan.postgres, false);
         if self.session.is_up() && self.session.outstanding().is_none() {
-            let describe = catalog::describe_sql(&entry.table(), publication(&self.plan), version);
+            let table = entry.table();
+            let describe = catalog::describe_sql(&table, publication(&self.plan), version);
+            let filter = self.filters.get(&table).cloned();
+            let filter = filter.unwrap_or_else(|| self.rules.filter(&[table]));
             self.session.query(cx, Purpose::Describe, describe.clone());
-            self.scan = Some(Box::new(Scan::new(entry.id, describe, self.plan.snake_case_columns)));
+            self.scan =
+                Some(Box::new(Scan::new(entry.id, describe, filter, self.plan.snake_case_columns)));
         }
         Ok(())
     }

@@ -29,12 +29,23 @@ use crate::time::{Millis, Now};
 /// when it has waited this long for the stream or the destination.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+/// Where a DataRow has the value of a column.
+#[derive(Clone, Copy)]
+enum Place {
+    Key(usize),
+    /// The other columns follow the key in their order.
+    Next,
+    /// The column is excluded.
+    Absent,
+}
+
 /// Turns the DataRows of a table into rows of its relation.
 pub(super) struct RowBuilder {
     relation: Relation,
     key_columns: usize,
-    /// For each column, its place in the key. The others follow the key in their order.
-    places: Vec<Option<usize>>,
+    /// The table has no key, so changes are matched to a row by its values.
+    is_keyless: bool,
+    places: Vec<Place>,
     tuple: TupleBuilder,
 }
 
@@ -48,19 +59,31 @@ impl RowBuilder {
                 relations.learn_type(*type_oid, schema, name)?;
             }
         }
-        let place = |column: &LayoutColumn| key.iter().position(|it| it.name == column.name);
-        let places: Vec<Option<usize>> = columns.iter().map(place).collect();
+        let is_keyless = layout.files.is_some();
+        let place = |column: &LayoutColumn| match key.iter().position(|it| it.name == column.name) {
+            Some(index) => Place::Key(index),
+            None if column.is_read => Place::Next,
+            None => Place::Absent,
+        };
+        let places: Vec<Place> = columns.iter().map(place).collect();
         let drafts = columns.iter().zip(&places).map(|(column, place)| ColumnDraft {
             name: &column.name,
             type_oid: column.type_oid,
-            key: place.is_some() && *identity != b'n',
+            key: matches!(place, Place::Key(_)) && *identity != b'n'
+                || is_keyless && *identity == b'f',
         });
         relations.define(*oid, &table.schema, &table.name, *identity, drafts)?;
         relations.set_modifiers(*oid, columns.iter().map(|column| column.modifier));
         let mut relation = relations.get(*oid).expect("the relation was just defined").clone();
         // The stream counts its versions up from 1.
         relation.version = u32::MAX - number;
-        Ok(RowBuilder { relation, key_columns: key.len(), places, tuple: TupleBuilder::new() })
+        Ok(RowBuilder {
+            relation,
+            key_columns: key.len(),
+            is_keyless,
+            places,
+            tuple: TupleBuilder::new(),
+        })
     }
 
     /// Appends a row. `unread`: its size, if it was too large to read beyond its key.
@@ -75,9 +98,9 @@ impl RowBuilder {
         self.tuple.clear_for(key.len() + others.wire_len() + self.places.len());
         for place in &self.places {
             let value = match place {
-                Some(place) => Values::new(key).nth(*place),
-                None if unread.is_some() => Some(None),
-                None => others.next(),
+                Place::Key(index) => Values::new(key).nth(*index),
+                Place::Next if unread.is_none() => others.next(),
+                Place::Next | Place::Absent => Some(None),
             };
             let value = value.ok_or_else(|| protocol("a row has too few values"))?;
             self.tuple.column(value.map_or(Column::Null, Column::Text)).map_err(protocol)?;
@@ -239,7 +262,9 @@ impl Chunk {
                 self.halt = Some(Halt::LongKey);
                 break;
             };
-            match window.judge(key) {
+            let matched =
+                if rows.is_keyless { &body[body.len() - values.wire_len()..] } else { key };
+            match window.judge(matched) {
                 Verdict::Send => {
                     let number = (self.head, self.count | ORDINAL_FLAG);
                     result = rows.append((&mut cx.batch, encoder), (key, values), number, unread);

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use super::chunk::{Chunk, RowBuilder};
+use crate::config::ColumnFilter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgCommand, PgEvent};
 use crate::ingest::pg_session;
@@ -109,6 +110,7 @@ pub(super) struct Scan {
     /// The table's id in the queue.
     pub id: u64,
     describe: String,
+    filter: ColumnFilter,
     snake_case: bool,
     table: Option<Table>,
     window: Window,
@@ -131,10 +133,11 @@ fn only_row(answer: &[Rows]) -> Result<Record<'_>, Interruption> {
 
 impl Scan {
     /// `describe` has been sent.
-    pub fn new(id: u64, describe: String, snake_case: bool) -> Scan {
+    pub fn new(id: u64, describe: String, filter: ColumnFilter, snake_case: bool) -> Scan {
         Scan {
             id,
             describe,
+            filter,
             snake_case,
             table: None,
             window: Window::default(),
@@ -144,6 +147,11 @@ impl Scan {
             begin_at: None,
             repeating_since: None,
         }
+    }
+
+    /// The OID of the table, once it is described.
+    pub fn oid(&self) -> Option<u32> {
+        self.table.as_ref().map(|table| table.layout.oid)
     }
 
     /// Records a change if it `is_of` this table.
@@ -194,20 +202,21 @@ impl Scan {
         Links { session, entry, chunks, .. }: Links<'_>,
         answer: &[Rows],
     ) -> Result<(), Interruption> {
-        let layout = catalog::judge(&entry.table(), answer)
+        let layout = catalog::judge(&entry.table(), &self.filter, answer)
             .map_err(|finding| Interruption::Refused(format!("{}: {finding}", finding.code)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
             let why = "snapshot_table: another table has this name now";
             return Err(Interruption::Refused(why.to_owned()));
         }
         if entry.adopt(&layout) {
-            cx.warn(format!("the snapshot of {} starts over: its key has changed", layout.table));
+            let what = if layout.files.is_some() { "its files have" } else { "its key has" };
+            cx.warn(format!("the snapshot of {} starts over: {what} changed", layout.table));
         }
         *chunks = chunks.wrapping_add(1);
         let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
             .map_err(|error| Interruption::Refused(error.to_string()))?;
         session.query(cx, Purpose::Writers, sql::writers(&layout));
-        self.table = Some(Table { key: layout.key_names(), layout, rows });
+        self.table = Some(Table { key: layout.matched_names(), layout, rows });
         Ok(())
     }
 
@@ -226,10 +235,13 @@ impl Scan {
     ) -> Result<(), Interruption> {
         let Some(Table { layout, .. }) = &self.table else { return Ok(()) };
         let described = &answer[..answer.len().saturating_sub(1)];
-        if catalog::judge(&layout.table, described).ok().as_ref() != Some(layout) {
+        if catalog::judge(&layout.table, &self.filter, described).ok().as_ref() != Some(layout) {
             return Err(Interruption::Cut);
         }
         let row = only_row(answer)?;
+        if !row.flag("is_current")? {
+            return Err(Interruption::Cut);
+        }
         self.window.set_visibility(row.parsed("snapshot")?);
         if let Some(xid) = self.window.awaited_writer() {
             return self.await_writer(cx, links, xid);
