@@ -206,6 +206,20 @@ impl<K: Clone + PartialEq> Cursor<K> {
         Some(entry.version)
     }
 
+    /// The last entry of this row.
+    pub fn sent(&self, id: u64) -> Option<&Entry> {
+        self.journal.range((id, 0)..=(id, u64::MAX)).next_back().map(|(_, entry)| entry)
+    }
+
+    /// This row is passed, though others of its value are not. An entry with a later value stays.
+    pub fn forget_row(&mut self, row: &Entry) {
+        let last = self.journal.range((row.id, 0)..=(row.id, u64::MAX)).next_back();
+        if let Some((key, _)) = last.filter(|(_, entry)| entry.value <= row.value) {
+            self.replaced.push_back((self.read.entries, *key));
+            self.read.entries += 1;
+        }
+    }
+
     /// Records a row that was sent from beyond the settled key. It replaces an earlier version.
     pub fn record(&mut self, entry: Entry) {
         let (id, number) = (entry.id, self.read.entries);

@@ -216,6 +216,11 @@ pub(crate) enum CheckpointError {
          tidegate that wrote it"
     )]
     Version { seen: u16, expected: u16 },
+    #[error(
+        "the saved position belongs to {seen}, and would skip rows of {expected}; restore those \
+         settings, or reset the state to read from the start"
+    )]
+    Scope { seen: String, expected: String },
     #[error("the saved checkpoint cannot be decoded: {0}")]
     Damaged(#[from] postcard::Error),
 }

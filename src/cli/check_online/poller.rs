@@ -9,7 +9,8 @@ use crate::ingest::source::SourceError;
 use crate::workers::poller::Client;
 
 pub(super) fn finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Finding> {
-    let (class, seen, advice) = match probe(plan, |query| Client::new(plan.clone()).fetch(query)) {
+    let mut client = Client::new(plan.clone());
+    let (class, seen, advice) = match probe(plan, |query| client.fetch(query)) {
         Ok(true) => return None,
         Ok(false) => {
             let advice = "if the server has rows, correct the query and the name of the time field";

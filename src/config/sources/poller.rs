@@ -2,6 +2,7 @@
 
 pub(crate) mod elasticsearch;
 pub(crate) mod influxdb;
+mod query;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub(crate) struct PollerPlan {
     pub batch_size: u32,
     /// A row is read once its timestamp is this old.
     pub lag: Duration,
+    /// Rows are read again until one is seen that is this much newer. `None`: they are read once.
+    pub look_back: Option<Duration>,
     pub max_reply_bytes: u64,
     pub upstream: Upstream,
 }
@@ -77,7 +80,13 @@ fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan
     }
     let timeout = section.interval_or("timeout", Duration::from_secs(10));
     let batch_size = section.count_or("batch_size", MAX_BATCH_SIZE, kind.default_batch_size);
-    let lag = section.duration_or("lag", Duration::from_secs(5));
+    let (is_aggregate, bin) = match &kind.upstream {
+        Some(Upstream::Influx(plan)) => (plan.query.is_aggregate, plan.query.bin),
+        _ => (false, Duration::ZERO),
+    };
+    let lag = section.duration_or("lag", Duration::from_secs(5)) + bin;
+    let look_back = if is_aggregate { Duration::ZERO } else { Duration::from_secs(60) };
+    let look_back = Some(section.duration_or("look_back", look_back));
     let bytes = section.size_in("max_reply_bytes", MIN_REPLY_BYTES..=MAX_BATCH_BYTES);
     let max_reply_bytes = section.bytes_or("max_reply_bytes", bytes, 8 << 20);
     let delivery = delivery::read(table, read_payload_routing(section))?;
@@ -89,6 +98,7 @@ fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan
         interval: kind.interval,
         batch_size,
         lag,
+        look_back: look_back.filter(|it| !(is_aggregate && it.is_zero())),
         max_reply_bytes,
         upstream: kind.upstream?,
     };

@@ -1,13 +1,13 @@
-//! What differs between polled servers: the request for a page, its rows, and the cursor.
+//! What differs between polled servers: the requests for a page and a count, and their replies.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::io::{Answer, Query};
-use crate::ingest::source::{CheckpointFormat, SourceError};
+use crate::ingest::cursor::Entry;
+use crate::ingest::source::SourceError;
 use crate::status::reason::{self, Reason};
 use crate::time::Timestamp;
 
@@ -15,91 +15,143 @@ use crate::time::Timestamp;
 const MAX_QUOTED: usize = 400;
 
 /// The protocol of one kind of server.
-pub(super) trait Dialect: Send + 'static {
-    const FORMAT: CheckpointFormat;
-    /// The checkpoint: which rows have been read.
-    type Cursor: Clone + Default + Display + Serialize + DeserializeOwned + Send;
-    /// The place of one row in the order.
-    type Key: Send;
+pub(super) trait Dialect: Send {
+    /// The request for the rows that follow `span.after`.
+    fn query(&self, span: &Span) -> Query;
 
-    /// The request for the rows that follow `cursor`.
-    fn query(&self, cursor: &Self::Cursor, bounds: Bounds) -> Query;
+    /// Reads the reply to that request. A row for which `is_sent` holds gets no payload.
+    fn page(&mut self, span: &Span, body: &[u8], is_sent: IsSent<'_>) -> Result<Page, SourceError>;
 
-    /// Reads the reply to that request. It may restate the cursor, but not move it past a new row.
-    fn page(
-        &mut self,
-        cursor: &mut Self::Cursor,
-        bounds: Bounds,
-        body: &[u8],
-    ) -> Result<Page<Self::Key>, SourceError>;
+    /// Makes the next request cover a shorter time than this one. False if it cannot.
+    fn narrow(&mut self, _: &Span) -> bool {
+        false
+    }
 
-    /// Moves the cursor past the next row of a page.
-    fn advance(&self, cursor: &mut Self::Cursor, key: Self::Key);
+    /// The request that counts the rows later than `after`, up to and including `last`.
+    fn count_query(&self, after: Option<Timestamp>, last: Timestamp) -> Query;
 
-    /// Advice for a refusal with this body, if its cause is known.
-    fn remedy(_: &str) -> Option<&'static str> {
-        None
+    /// Reads the reply to that request.
+    fn count(&self, body: &[u8]) -> Option<u64>;
+
+    /// The cause of a refusal with this body, if it is known.
+    fn cause(&self, refusal: &str) -> Option<Cause>;
+}
+
+pub(super) type IsSent<'a> = &'a dyn Fn(&Entry) -> bool;
+
+/// Why a server refuses a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    TooManyRows,
+    TooLongRange,
+    /// Only an operator can help, with this advice.
+    Settings(&'static str),
+}
+
+/// The place behind a group of rows that sort equally, and that come in any order.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct Place {
+    pub time: Timestamp,
+    /// A hash of the order among rows of one time, and the group's sort values in it. `None` behind
+    /// all rows of `time`.
+    pub within: Option<(u64, String)>,
+}
+
+impl Place {
+    pub fn behind(time: Timestamp) -> Place {
+        Place { time, within: None }
     }
 }
 
-/// The limits of one page.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
-    /// The new rows to ask for.
-    pub size: u32,
+/// The rows that one request asks for.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    /// `None` at the start.
+    pub after: Option<Place>,
     /// Later rows are left for a later page.
     pub until: Timestamp,
-    /// A page ends once its rows take this much memory.
+    pub limit: usize,
+    /// A page ends once its new rows take this much memory.
     pub bytes: u64,
 }
 
-/// The new rows of one reply, in order.
-pub(super) struct Page<K> {
-    pub rows: VecDeque<Row<K>>,
+impl Span {
+    pub fn after_time(&self) -> Option<Timestamp> {
+        self.after.as_ref().map(|place| place.time)
+    }
+}
+
+/// The rows of one reply, in order. The last group may be incomplete.
+#[derive(Default)]
+pub(super) struct Page {
+    pub rows: VecDeque<Row>,
     /// The memory that the rows take.
     pub bytes: u64,
-    /// Upstream may have more rows up to [`Bounds::until`].
+    /// Upstream may have more rows up to [`Span::until`].
     pub has_more: bool,
+    /// The part of the next request's limit that rows of this reply will take again.
+    pub repeated: usize,
+    /// The request ended at this time, and the page has every row up to it.
+    pub window_end: Option<Timestamp>,
+    /// The part of `bytes` that new rows take. The others could fill a page without progress.
+    new_bytes: u64,
 }
 
-pub(super) struct Row<K> {
-    pub key: K,
+pub(super) struct Row {
     /// A hash of the row's identity and content.
     pub id: u128,
-    pub time: Option<Timestamp>,
-    /// Or why the source stops at this row.
-    pub payload: Result<Vec<u8>, (Reason, String)>,
+    /// Its value is the row's time.
+    pub entry: Entry,
+    /// Set in the last row of a complete group.
+    pub closes: Option<Place>,
+    /// Or why the source stops at this row. `None` if the row was sent before.
+    pub payload: Option<Result<Vec<u8>, (Reason, String)>>,
 }
 
-impl<K> Page<K> {
-    pub fn new(has_more: bool) -> Page<K> {
-        Page { rows: VecDeque::new(), bytes: 0, has_more }
+impl Page {
+    pub fn new(has_more: bool, repeated: usize) -> Page {
+        Page { has_more, repeated, ..Page::default() }
     }
 
     /// Adds a row. Returns false if the page must end with it.
-    pub fn push(&mut self, row: Row<K>, bounds: Bounds) -> bool {
-        self.bytes += (size_of::<Row<K>>() + row.payload.as_ref().map_or(0, Vec::len)) as u64;
-        let has_room = row.payload.is_ok() && self.bytes < bounds.bytes;
+    pub fn push(&mut self, row: Row, span: &Span) -> bool {
+        let payload = row.payload.iter().flatten().map(Vec::len).sum::<usize>();
+        let within = row.closes.as_ref().and_then(|place| place.within.as_ref());
+        let bytes = (size_of::<Row>() + payload + within.map_or(0, |it| it.1.len())) as u64;
+        self.bytes += bytes;
+        self.new_bytes += if row.payload.is_some() { bytes } else { 0 };
+        let has_room = self.new_bytes < span.bytes && !matches!(row.payload, Some(Err(_)));
         self.rows.push_back(row);
-        self.has_more |= !has_room;
+        if !has_room {
+            (self.has_more, self.window_end) = (true, None);
+        }
         has_room
+    }
+
+    pub fn has_new_rows(&self) -> bool {
+        self.rows.iter().any(|row| row.payload.is_some())
     }
 }
 
-/// The body of an answer, `None` if it is too large, or the failure to retry.
-pub(super) fn body_of<D: Dialect>(answer: Answer) -> Result<Option<Vec<u8>>, SourceError> {
+/// The body of an answer, or the failure to retry.
+pub(super) fn body_of(dialect: &dyn Dialect, answer: Answer) -> Result<Vec<u8>, SourceError> {
     let (status, text) = match answer {
-        Answer::Body(body) => return Ok(Some(body)),
-        Answer::TooLarge => return Ok(None),
+        Answer::Body(body) => return Ok(body),
+        Answer::TooLarge => return Err(bad_reply("the reply exceeds max_reply_bytes")),
         Answer::Failed(why) => return Err(SourceError::Retry(reason::SERVER_UNREACHABLE, why)),
         Answer::Refused(status, text) => (status, text),
     };
-    let (reason, remedy) = match status {
-        401 | 403 => (reason::LOGIN_REFUSED, None),
-        300..=399 => (reason::QUERY_FAILED, Some("redirects are not followed, so correct url")),
-        _ => (reason::QUERY_FAILED, D::remedy(&text)),
+    let (reason, remedy) = match (status, dialect.cause(&text)) {
+        (401 | 403, _) => (reason::LOGIN_REFUSED, ""),
+        (300..=399, _) => (reason::QUERY_FAILED, "redirects are not followed, so correct url"),
+        (_, Some(Cause::Settings(remedy))) => (reason::QUERY_FAILED, remedy),
+        (_, Some(Cause::TooLongRange)) => (
+            reason::QUERY_FAILED,
+            "to be read in windows, the query must have the condition time > '$cursor'",
+        ),
+        _ => (reason::QUERY_FAILED, ""),
     };
-    let remedy = remedy.map(|it| format!(" ({it})")).unwrap_or_default();
+    let remedy = if remedy.is_empty() { String::new() } else { format!(" ({remedy})") };
     Err(SourceError::Retry(reason, format!("HTTP status {status}{remedy}: {}", quoted(&text))))
 }
 
@@ -111,4 +163,9 @@ pub(super) fn bad_reply(what: impl Display) -> SourceError {
 /// The start of a server's text, on one line.
 pub(super) fn quoted(text: &str) -> String {
     text.trim().chars().take(MAX_QUOTED).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// A position, for operators.
+pub(super) fn shown(time: Option<Timestamp>) -> String {
+    time.map_or_else(|| "start".to_owned(), |time| time.to_string())
 }

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::dialect::Dialect;
-use super::elasticsearch::{self, Search};
-use super::influxdb::{self, Influx, MAX_TIES};
+use super::checkpoint::{INFLUX_V1, InfluxV1, SEARCH_V1, SearchV1};
+use super::dialect::shown;
+use super::influxdb::MAX_TIES;
 use crate::config::{InfluxVersion, PollerPlan, Upstream};
 use crate::ingest::import::{Field, decode};
 use crate::statefile::routed::Checkpoint;
@@ -13,14 +13,14 @@ use crate::time::Timestamp;
 pub(crate) fn import(plan: &PollerPlan, bytes: &[u8]) -> Result<Checkpoint, String> {
     let Upstream::Influx(influx) = &plan.upstream else {
         // The connector may have read only some of the documents at its watermark.
-        let cursor = elasticsearch::Cursor { time: watermark(bytes)?, after: None };
-        return Ok(Search::FORMAT.encode(&cursor, cursor.to_string()));
+        let cursor = SearchV1 { time: watermark(bytes)?, after: None };
+        return Ok(SEARCH_V1.encode(&cursor, shown(cursor.time)));
     };
     let cursor = match influx.version {
         InfluxVersion::V2 => flux_cursor(&decode(bytes)?)?,
         InfluxVersion::V3 => sql_cursor(&decode(bytes)?)?,
     };
-    Ok(Influx::FORMAT.encode(&cursor, cursor.to_string()))
+    Ok(INFLUX_V1.encode(&cursor, shown(cursor.time)))
 }
 
 /// From the runtime's state file, or from the connector's own in JSON.
@@ -47,7 +47,7 @@ fn watermark(bytes: &[u8]) -> Result<Option<Timestamp>, String> {
     }
 }
 
-fn flux_cursor(state: &Field) -> Result<influxdb::Cursor, String> {
+fn flux_cursor(state: &Field) -> Result<InfluxV1, String> {
     let [cursor, _, ties] = if state.value.as_array().is_some_and(|fields| fields.len() == 3) {
         state.fields(["cursor", "rows", "sent_at_cursor"])?
     } else {
@@ -59,19 +59,19 @@ fn flux_cursor(state: &Field) -> Result<influxdb::Cursor, String> {
         rest
     };
     let (time, ties) = (time(&cursor)?, ties.number()?.min(MAX_TIES as u64) as u32);
-    Ok(influxdb::Cursor { time, imported: time.map_or(0, |_| ties), ..Default::default() })
+    Ok(InfluxV1 { time, imported: time.map_or(0, |_| ties), ..Default::default() })
 }
 
 /// The connector has read every row up to its cursor. It may have read some of the next time, in an
 /// order that is not known, so those are read again.
-fn sql_cursor(state: &Field) -> Result<influxdb::Cursor, String> {
+fn sql_cursor(state: &Field) -> Result<InfluxV1, String> {
     let [tag, cursor, ..] =
         state.fields(["version", "cursor", "rows", "limit", "offset", "stuck_cursor"])?;
     if tag.text()? != "v3" {
         return Err(tag.unexpected("\"v3\", as in the source's version"));
     }
     let time = time(&cursor)?.map(|time| Timestamp(time.0.saturating_add(1)));
-    Ok(influxdb::Cursor { time, ..Default::default() })
+    Ok(InfluxV1 { time, ..Default::default() })
 }
 
 fn time(field: &Field) -> Result<Option<Timestamp>, String> {

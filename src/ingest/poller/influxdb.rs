@@ -1,51 +1,34 @@
 //! The query APIs of InfluxDB 2 and 3.
 //!
-//! The user's query orders rows by time alone, so rows with equal times come in any order. The
-//! cursor therefore holds a time and the hashes of the rows at that time that were read. Each query
-//! starts one nanosecond earlier, which includes them whether it compares with `>` or `>=`, and its
-//! limit is raised by their number.
+//! The user's query orders rows by time alone, so the rows of one time form a group, and a row is
+//! known by the hash of its cells. If the server refuses a long range, the query is given an end.
+//! Such a window halves with each refusal, and doubles when it has been read.
 
 mod flux;
 mod sql;
 
-use std::collections::{BTreeSet, HashMap};
-use std::fmt;
+use std::collections::HashMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use twox_hash::XxHash3_128;
 
-use super::dialect::{Bounds, Dialect, Page, Row, quoted};
+use super::dialect::{Cause, Dialect, IsSent, Page, Place, Row, Span, quoted};
 use super::io::{NAME_SIGNS, Query, percent_encoded};
 use crate::config::{CellFormat, InfluxPlan, InfluxVersion};
-use crate::ingest::source::{CheckpointFormat, SourceError};
+use crate::ingest::cursor::Entry;
+use crate::ingest::source::SourceError;
 use crate::status::reason;
 use crate::time::Timestamp;
 
-/// The most rows with one time. Their hashes take half of the largest checkpoint.
+/// The most rows with one time. Their hashes take less than half of the largest checkpoint.
 pub(super) const MAX_TIES: usize = 50_000;
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Cursor {
-    /// Every earlier row is read. `None` at `initial_offset`.
-    pub time: Option<Timestamp>,
-    /// The hashes of the rows at `time` that are read.
-    pub ties: BTreeSet<u64>,
-    /// The rows at `time` that Iggy's connector has read, which saves only their number.
-    pub imported: u32,
-}
-
-impl fmt::Display for Cursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.time {
-            Some(time) => time.fmt(f),
-            None => f.write_str("start"),
-        }
-    }
-}
+/// A window is not narrowed below one second.
+const MIN_WINDOW: i64 = 1_000_000_000;
+/// The column in which a count is returned.
+const COUNT_COLUMN: &str = "tidegate_rows";
 
 /// One row of a reply.
 struct Point<R> {
@@ -68,17 +51,46 @@ trait Record {
 
 pub(super) struct Influx {
     plan: InfluxPlan,
-    /// Room in the limit for rows before the cursor, which some queries return.
-    overlap: usize,
+    /// See [`Saved::imported`](super::checkpoint::Saved::imported).
+    imported: Option<(Timestamp, u32)>,
+    /// The query has returned a row at `$cursor` itself.
+    is_inclusive: bool,
+    /// The nanoseconds that one query covers, once the server has refused more.
+    window: Option<i64>,
 }
 
 impl Influx {
-    pub fn new(plan: &InfluxPlan) -> Influx {
-        Influx { plan: plan.clone(), overlap: 0 }
+    pub fn new(plan: &InfluxPlan, imported: Option<(Timestamp, u32)>) -> Influx {
+        Influx { plan: plan.clone(), imported, is_inclusive: false, window: None }
     }
 
-    fn limit(&self, cursor: &Cursor, bounds: Bounds) -> usize {
-        bounds.size as usize + cursor.ties.len() + cursor.imported as usize + self.overlap
+    /// The value of `$cursor` for the rows later than `after`.
+    fn cursor(&self, after: Option<Timestamp>) -> Timestamp {
+        let next = |time: Timestamp| Timestamp(time.0.saturating_add(self.is_inclusive.into()));
+        after.map_or(self.plan.initial_offset, next)
+    }
+
+    /// The last time of the window, if the query gets one.
+    fn window_end(&self, span: &Span) -> Option<Timestamp> {
+        let start = self.cursor(span.after_time());
+        let end = Timestamp(start.0.saturating_add(self.window?)).min(span.until);
+        (end > start).then_some(end)
+    }
+
+    fn request(&self, query: &str) -> Query {
+        let (path, accept, body) = match self.plan.version {
+            InfluxVersion::V2 => {
+                let path =
+                    format!("/api/v2/query?org={}", percent_encoded(&self.plan.scope, NAME_SIGNS));
+                let dialect = json!({ "annotations": ["datatype", "group", "default"] });
+                (path, "application/csv", json!({ "query": query, "dialect": dialect }))
+            }
+            InfluxVersion::V3 => {
+                let body = json!({ "db": self.plan.scope, "q": query, "format": "jsonl" });
+                ("/api/v3/query_sql".to_owned(), "application/json", body)
+            }
+        };
+        Query { path, accept, body: body.to_string() }
     }
 
     /// The time up to which the reply has every row, if a table may have been cut at the limit.
@@ -97,42 +109,64 @@ impl Influx {
         Ok(horizons.into_iter().min())
     }
 
+    /// A page without rows yet, the last time that belongs into it, and the reply's horizon.
+    fn extent<R>(
+        &mut self,
+        span: &Span,
+        points: &[Point<R>],
+    ) -> Result<(Page, Timestamp, Option<Timestamp>), SourceError> {
+        let limit = if self.plan.query.is_limited { span.limit } else { usize::MAX };
+        let (after, end) = (span.after_time(), self.window_end(span).unwrap_or(span.until));
+        let horizon = Influx::horizon(points, limit)?.filter(|horizon| *horizon <= end);
+        // The limit may apply to each table, so the one that repeats most counts.
+        let is_repeated = |it: &&Point<R>| Some(it.time) <= after || Some(it.time) == horizon;
+        let tables = points.chunk_by(|one, other| one.table == other.table);
+        let repeated = tables.map(|table| table.iter().filter(is_repeated).count()).max();
+        let mut page = Page::new(horizon.is_some() || end < span.until, repeated.unwrap_or(0));
+        if horizon.is_none() && end < span.until {
+            page.window_end = Some(end);
+            self.window = self.window.map(|window| window.saturating_mul(2));
+        }
+        let cursor = self.cursor(after);
+        // The time of an aggregate says nothing about the points that it was computed from.
+        self.is_inclusive |=
+            !self.plan.query.is_aggregate && points.iter().any(|point| point.time == cursor);
+        Ok((page, horizon.unwrap_or(end), horizon))
+    }
+
     /// The rows of a reply that follow the cursor, and before which no row can be missing.
     fn select<R: Record>(
         &mut self,
-        cursor: &mut Cursor,
-        bounds: Bounds,
+        span: &Span,
         mut points: Vec<Point<R>>,
-    ) -> Result<Page<(Timestamp, u64)>, SourceError> {
-        let limit = if self.plan.is_limited { self.limit(cursor, bounds) } else { usize::MAX };
-        let horizon = Influx::horizon(&points, limit)?;
-        let end = horizon.map_or(bounds.until, |horizon| horizon.min(bounds.until));
-        let mut page = Page::new(horizon.is_some_and(|horizon| horizon <= bounds.until));
-        let all = points.len();
-        points.retain(|point| Some(point.time) >= cursor.time);
-        self.overlap = 2 * (all - points.len());
+        is_sent: IsSent<'_>,
+    ) -> Result<Page, SourceError> {
+        let (mut page, last, horizon) = self.extent(span, &points)?;
+        points.retain(|point| Some(point.time) > span.after_time() && point.time <= last);
         points.sort_by_key(|point| point.time);
         number_duplicates(&mut points);
-        if cursor.imported > 0 && !resolve_import(cursor, &points, horizon) {
-            return Ok(page);
-        }
-        let mut ties = (cursor.time, cursor.ties.len());
-        for Point { time, hash, record, .. } in points.into_iter().take_while(|it| it.time <= end) {
-            if Some(time) == cursor.time && cursor.ties.contains(&(hash as u64)) {
-                continue;
-            }
-            ties = (Some(time), if ties.0 == Some(time) { ties.1 + 1 } else { 1 });
-            let payload = if ties.1 > MAX_TIES {
-                let advice = "divide the query among several sources";
-                let detail = format!("more than {MAX_TIES} rows have the time {time}; {advice}");
-                Err((reason::UPSTREAM_UNSUITED, detail))
-            } else {
-                let explain = |why| (reason::PAYLOAD_COLUMN, format!("a row at {time} {why}"));
-                self.payload(&record).map_err(explain)
-            };
-            let row = Row { key: (time, hash as u64), id: hash, time: Some(time), payload };
-            if !page.push(row, bounds) {
-                break;
+        for group in points.chunk_by(|one, other| one.time == other.time) {
+            let time = group[0].time;
+            // If upstream has more rows than were imported, it is unknown which, so all are sent.
+            let is_imported =
+                self.imported.is_some_and(|(at, rows)| at == time && group.len() <= rows as usize);
+            for (number, point) in (1..).zip(group) {
+                let entry = Entry { value: time.0, id: point.hash as u64, version: 0 };
+                let payload = if number > MAX_TIES {
+                    let advice = "divide the query among several sources";
+                    let detail =
+                        format!("more than {MAX_TIES} rows have the time {time}; {advice}");
+                    Some(Err((reason::UPSTREAM_UNSUITED, detail)))
+                } else {
+                    let explain = |why| (reason::PAYLOAD_COLUMN, format!("a row at {time} {why}"));
+                    let is_new = !is_imported && !is_sent(&entry);
+                    is_new.then(|| self.payload(&point.record).map_err(explain))
+                };
+                let is_last = number == group.len() && Some(time) != horizon;
+                let closes = is_last.then(|| Place::behind(time));
+                if !page.push(Row { id: point.hash, entry, closes, payload }, span) {
+                    return Ok(page);
+                }
             }
         }
         Ok(page)
@@ -152,52 +186,53 @@ impl Influx {
 }
 
 impl Dialect for Influx {
-    const FORMAT: CheckpointFormat = CheckpointFormat { kind: "influxdb", version: 1 };
-    type Cursor = Cursor;
-    type Key = (Timestamp, u64);
-
-    fn query(&self, cursor: &Cursor, bounds: Bounds) -> Query {
-        let before = cursor.time.map(|time| Timestamp(time.0.saturating_sub(1)));
-        let from = before.unwrap_or(self.plan.initial_offset);
-        let query = self.plan.render(from, self.limit(cursor, bounds) as u64);
-        let (path, accept, body) = match self.plan.version {
-            InfluxVersion::V2 => {
-                let path =
-                    format!("/api/v2/query?org={}", percent_encoded(&self.plan.scope, NAME_SIGNS));
-                let dialect = json!({ "annotations": ["datatype", "group", "default"] });
-                (path, "application/csv", json!({ "query": query, "dialect": dialect }))
-            }
-            InfluxVersion::V3 => {
-                let body = json!({ "db": self.plan.scope, "q": query, "format": "jsonl" });
-                ("/api/v3/query_sql".to_owned(), "application/json", body)
-            }
-        };
-        Query { path, accept, body: body.to_string() }
+    fn query(&self, span: &Span) -> Query {
+        let cursor = self.cursor(span.after_time());
+        self.request(&self.plan.query.render(cursor, self.window_end(span), span.limit))
     }
 
-    fn page(
-        &mut self,
-        cursor: &mut Cursor,
-        bounds: Bounds,
-        body: &[u8],
-    ) -> Result<Page<Self::Key>, SourceError> {
+    fn page(&mut self, span: &Span, body: &[u8], is_sent: IsSent<'_>) -> Result<Page, SourceError> {
+        let field = &self.plan.cursor_field;
         match self.plan.version {
             InfluxVersion::V2 => {
-                let points = flux::parse(body, &self.plan.cursor_field)?;
-                self.select(cursor, bounds, points)
+                let points = flux::parse(body, field)?;
+                self.select(span, points, is_sent)
             }
             InfluxVersion::V3 => {
-                let points = sql::parse(body, &self.plan.cursor_field)?;
-                self.select(cursor, bounds, points)
+                let points = sql::parse(body, field)?;
+                self.select(span, points, is_sent)
             }
         }
     }
 
-    fn advance(&self, cursor: &mut Cursor, (time, hash): Self::Key) {
-        if cursor.time != Some(time) {
-            *cursor = Cursor { time: Some(time), ..Cursor::default() };
+    fn narrow(&mut self, span: &Span) -> bool {
+        let end = self.window_end(span).unwrap_or(span.until);
+        let half = end.0.saturating_sub(self.cursor(span.after_time()).0) / 2;
+        let can_narrow = self.plan.query.can_end() && half >= MIN_WINDOW;
+        if can_narrow {
+            self.window = Some(half);
         }
-        cursor.ties.insert(hash);
+        can_narrow
+    }
+
+    fn count_query(&self, after: Option<Timestamp>, last: Timestamp) -> Query {
+        let rows = self.plan.query.render(self.cursor(after), Some(last), i32::MAX as usize);
+        let count = match self.plan.version {
+            InfluxVersion::V2 => flux::count_query,
+            InfluxVersion::V3 => sql::count_query,
+        };
+        self.request(&count(&rows, &self.plan.cursor_field, after, last))
+    }
+
+    fn count(&self, body: &[u8]) -> Option<u64> {
+        match self.plan.version {
+            InfluxVersion::V2 => flux::count(body),
+            InfluxVersion::V3 => sql::count(body),
+        }
+    }
+
+    fn cause(&self, refusal: &str) -> Option<Cause> {
+        refusal.contains("file limit").then_some(Cause::TooLongRange)
     }
 }
 
@@ -209,20 +244,6 @@ fn number_duplicates<R>(points: &mut [Point<R>]) {
         point.hash = point.hash.wrapping_add(*count);
         *count += 1;
     }
-}
-
-/// Replaces the imported number of ties by their hashes. If upstream has more ties than that, it is
-/// unknown which were read, so all are read again. False if this reply cannot tell.
-fn resolve_import<R>(cursor: &mut Cursor, sorted: &[Point<R>], horizon: Option<Timestamp>) -> bool {
-    let ties = &sorted[..sorted.partition_point(|point| Some(point.time) == cursor.time)];
-    if ties.len() <= cursor.imported as usize {
-        if horizon.is_some() && horizon <= cursor.time {
-            return false;
-        }
-        cursor.ties = ties.iter().map(|point| point.hash as u64).collect();
-    }
-    cursor.imported = 0;
-    true
 }
 
 /// A hash of named cells that does not depend on their order.

@@ -4,27 +4,36 @@
 //! due ─▶ credit ─▶ query ─▶ (worker) ─▶ answer ─▶ page ─▶ batch
 //! ```
 //!
-//! The worker only performs requests ([`io`]). A [`dialect`] writes them and reads the replies, and
-//! [`source`] does the rest: pacing, page sizes, memory and the positions of batches.
+//! The worker only performs requests ([`io`]). A [`dialect`] writes them and reads the replies,
+//! [`pager`] sizes them, [`scan`] decides where they begin and which rows are new, and [`source`]
+//! does the rest: pacing, memory and batches.
 
+mod audit;
+mod checkpoint;
 mod dialect;
 mod elasticsearch;
 pub(crate) mod import;
 mod influxdb;
 pub(crate) mod io;
+mod pager;
+mod scan;
 mod source;
 
 use std::sync::Arc;
 
-use self::dialect::{Bounds, Dialect, body_of};
+use self::dialect::{Dialect, Place, bad_reply};
 use self::elasticsearch::Search;
 use self::influxdb::Influx;
 use self::io::{Answer, Query};
+use self::pager::Pager;
 use self::source::Poller;
 use super::source::{CheckpointError, Source, SourceError};
 use crate::config::{PollerPlan, Upstream};
 use crate::statefile::routed::Checkpoint;
 use crate::time::Timestamp;
+
+/// Enough requests to find the first row by windows.
+const MAX_PROBES: usize = 256;
 
 /// Creates the source with this `key`, positioned at its `saved` checkpoint.
 pub(super) fn open(
@@ -32,35 +41,35 @@ pub(super) fn open(
     plan: &Arc<PollerPlan>,
     saved: Option<&Checkpoint>,
 ) -> Result<Box<dyn Source>, CheckpointError> {
-    Ok(match &plan.upstream {
-        Upstream::Elasticsearch(it) => Box::new(Poller::new(key, plan, Search::new(it), saved)?),
-        Upstream::Influx(it) => Box::new(Poller::new(key, plan, Influx::new(it), saved)?),
-    })
+    Ok(Box::new(Poller::new(key, plan, saved)?))
+}
+
+fn pager_of(plan: &PollerPlan, imported: Option<(Timestamp, u32)>) -> Pager {
+    let dialect: Box<dyn Dialect> = match &plan.upstream {
+        Upstream::Elasticsearch(it) => Box::new(Search::new(it)),
+        Upstream::Influx(it) => Box::new(Influx::new(it, imported)),
+    };
+    Pager::new(dialect, plan.max_reply_bytes)
 }
 
 /// Reads the first row as a new source would, for `tidegate check`. Returns whether there is one.
 pub(crate) fn probe(
     plan: &PollerPlan,
-    fetch: impl FnOnce(&Query) -> Answer,
+    mut fetch: impl FnMut(&Query) -> Answer,
 ) -> Result<bool, SourceError> {
-    let bounds = Bounds { size: 1, until: Timestamp(i64::MAX / 2), bytes: plan.max_reply_bytes };
-    match &plan.upstream {
-        Upstream::Elasticsearch(it) => probe_with(Search::new(it), bounds, fetch),
-        Upstream::Influx(it) => probe_with(Influx::new(it), bounds, fetch),
+    let (mut pager, mut after) = (pager_of(plan, None), None);
+    for _ in 0..MAX_PROBES {
+        let span = pager.span(after.clone(), Timestamp(i64::MAX / 2), 1);
+        let answer = fetch(&pager.dialect.query(&span));
+        let Some(mut page) = pager.handle_answer(&span, answer, &|_| false)? else { continue };
+        match page.rows.pop_front().and_then(|row| row.payload) {
+            Some(Err((reason, why))) => return Err(SourceError::BadMessage(reason, why)),
+            Some(Ok(_)) => return Ok(true),
+            None if page.has_more => after = page.window_end.map(Place::behind).or(after),
+            None => return Ok(false),
+        }
     }
-}
-
-fn probe_with<D: Dialect>(
-    mut dialect: D,
-    bounds: Bounds,
-    fetch: impl FnOnce(&Query) -> Answer,
-) -> Result<bool, SourceError> {
-    let mut cursor = D::Cursor::default();
-    let body = body_of::<D>(fetch(&dialect.query(&cursor, bounds)))?;
-    let body = body.ok_or_else(|| source::too_large(bounds, &cursor))?;
-    let first = dialect.page(&mut cursor, bounds, &body)?.rows.pop_front();
-    let payload = first.map(|row| row.payload).transpose();
-    payload.map(|it| it.is_some()).map_err(|(reason, why)| SourceError::BadMessage(reason, why))
+    Err(bad_reply(format_args!("{MAX_PROBES} requests have not reached the first row")))
 }
 
 #[cfg(test)]

@@ -1,21 +1,27 @@
-//! The source that polls a server in any [`Dialect`].
+//! The source that polls a server in any [dialect](super::dialect).
 //!
 //! One request is outstanding, and `max_reply_bytes` are reserved for it. A failed request is
 //! retried by the feed, with its back-off.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use twox_hash::XxHash3_128;
 
-use super::dialect::{Bounds, Dialect, Page, Row, body_of};
+use super::audit::Audit;
+use super::checkpoint::Saved;
+use super::dialect::{Page, Row, Span, shown};
 use super::io::Answer;
+use super::pager::Pager;
+use super::pager_of;
+use super::scan::Scan;
 use crate::config::{PollerPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::source::{
     BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
@@ -23,117 +29,175 @@ use crate::ingest::source::{
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::statefile::routed::Checkpoint;
-use crate::status::reason;
 use crate::time::{Millis, Timestamp};
 
 /// Rows of one poll. Dropped messages do not fill the batch, so bytes alone are no bound.
 const MAX_POLL: usize = 1024;
+/// The next pass that reads rows again waits this many times as long as the last one did so.
+const REST_PER_WORK: u32 = 4;
 
 /// Where the next page is.
-enum Stage<K> {
+pub(super) enum Stage {
     /// It is requested at this time.
     Due(Millis),
     /// It has waited for a credit since this time.
     Wanted(Millis),
     /// It was requested at this time.
-    Requested(Millis, Bounds),
+    Requested(Millis, Span),
+    /// A count was requested in its place.
+    Counting,
     /// The answer to the last request is still awaited, and will not be used.
     Cancelled,
-    Received(Page<K>),
+    /// It was requested up to this time.
+    Received(Page, Timestamp),
 }
 
-pub(super) struct Poller<D: Dialect> {
+/// One run of requests that ends at the newest row.
+#[derive(Default)]
+struct Pass {
+    /// When it last asked for the rows at the settled place. `None` if it only continues the last.
+    began_at: Option<Millis>,
+    /// Most rows of its last page were sent before.
+    is_rereading: bool,
+    /// The time that the requests for such pages took.
+    rereading: Duration,
+}
+
+pub(super) struct Poller {
     plan: Arc<PollerPlan>,
-    dialect: D,
+    pager: Pager,
+    pub(super) scan: Scan,
     /// Keeps the ids of two sources apart.
     salt: u128,
     /// Set while the source runs.
     route: Option<BoundRoute>,
-    stage: Stage<D::Key>,
-    /// The rows to ask for: `batch_size`, or fewer after a reply that was too large.
-    size: u32,
-    /// Follows the last row that was appended.
-    cursor: D::Cursor,
-    /// The cursor has moved since the last batch.
-    has_moved: bool,
-    /// The cursor at the end of each batch that is not acked.
-    sealed: VecDeque<(BatchId, D::Cursor)>,
-    acked: D::Cursor,
-    /// The shown position of each batch that is acked and not on disk.
-    unsaved: VecDeque<(BatchId, String)>,
-    durable: String,
-    /// The last page ended with all that upstream held at this time.
+    pub(super) stage: Stage,
+    /// `None` between two passes.
+    pass: Option<Pass>,
+    /// Earlier passes ask only for newer rows.
+    reread_at: Millis,
+    audit: Audit,
+    /// The time of the newest row that was appended.
+    newest: Option<Timestamp>,
+    /// That time at the end of each batch that is not on disk.
+    unsaved: VecDeque<(BatchId, Option<Timestamp>)>,
+    /// The acked checkpoint, without its cursor.
+    acked: Saved,
+    acked_below: BatchId,
+    durable: Option<Timestamp>,
+    /// The last pass from the settled place has read all that upstream held at this time.
     complete_at: Option<Millis>,
+    /// Rows may be left, because a pass has found some or has failed since.
+    is_behind: bool,
 }
 
-impl<D: Dialect> Poller<D> {
+impl Poller {
     pub fn new(
         key: &str,
         plan: &Arc<PollerPlan>,
-        dialect: D,
         saved: Option<&Checkpoint>,
-    ) -> Result<Poller<D>, CheckpointError> {
-        let saved = saved.map(|saved| D::FORMAT.decode(saved)).transpose()?;
-        let cursor: D::Cursor = saved.unwrap_or_default();
+    ) -> Result<Poller, CheckpointError> {
+        let mut acked = Saved::open(plan, saved)?;
         Ok(Poller {
             plan: plan.clone(),
-            dialect,
+            pager: pager_of(plan, acked.imported),
+            scan: Scan::new(Cursor::restore(std::mem::take(&mut acked.cursor)), plan.look_back),
             salt: XxHash3_128::oneshot(key.as_bytes()),
             route: None,
             stage: Stage::Due(Millis(0)),
-            size: plan.batch_size,
-            has_moved: false,
-            sealed: VecDeque::new(),
-            acked: cursor.clone(),
+            pass: None,
+            reread_at: Millis(0),
+            audit: Audit::default(),
+            newest: acked.newest,
             unsaved: VecDeque::new(),
-            durable: cursor.to_string(),
-            cursor,
+            durable: acked.newest,
+            acked,
+            acked_below: 0,
             complete_at: None,
+            is_behind: true,
         })
     }
 
     /// Sends the request that a credit covers.
     fn request(&mut self, cx: &mut SourceCtx<'_>) {
+        let now = cx.now.mono;
+        if let Some(query) = self.audit.query.take() {
+            self.stage = Stage::Counting;
+            return cx.request(Action::Worker(WorkerRequest::Poller(query)));
+        }
+        if self.pass.is_none() && self.reread_at <= now {
+            self.scan.go_back();
+        }
+        let pass = self.pass.get_or_insert_default();
+        pass.began_at = self.scan.is_at_settled().then_some(now).or(pass.began_at);
         let until = i128::from(cx.now.wall.0) * 1_000 - self.plan.lag.as_nanos().cast_signed();
-        let until = Timestamp(until.try_into().unwrap_or(i64::MAX));
-        let bounds = Bounds { size: self.size, until, bytes: self.plan.max_reply_bytes };
-        cx.request(Action::Worker(WorkerRequest::Poller(self.dialect.query(&self.cursor, bounds))));
-        self.stage = Stage::Requested(cx.now.mono, bounds);
+        let until = Timestamp(until.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
+        let is_rereading = pass.is_rereading || self.scan.is_at_settled();
+        let known = if is_rereading { self.scan.cursor.journal_len() } else { 0 };
+        let size = self.plan.batch_size as usize + known;
+        let span = self.pager.span(self.scan.after().cloned(), until, size);
+        cx.request(Action::Worker(WorkerRequest::Poller(self.pager.dialect.query(&span))));
+        self.stage = Stage::Requested(now, span);
     }
 
     fn handle_answer(&mut self, cx: &mut SourceCtx<'_>, answer: Answer) -> Result<(), SourceError> {
-        let stage = std::mem::replace(&mut self.stage, Stage::Due(cx.now.mono));
-        let Stage::Requested(asked_at, bounds) = stage else { return Ok(()) };
-        self.complete_at = None;
-        let Some(body) = body_of::<D>(answer)? else {
-            if self.size == 1 {
-                return Err(too_large(bounds, &self.cursor));
+        let now = cx.now.mono;
+        let (asked_at, span) = match std::mem::replace(&mut self.stage, Stage::Due(now)) {
+            Stage::Requested(asked_at, span) => (asked_at, span),
+            Stage::Counting => {
+                self.stage = Stage::Due(now + self.plan.interval);
+                self.audit.handle_answer(cx, &mut self.scan.cursor, &*self.pager.dialect, answer);
+                return Ok(());
             }
-            self.size /= 2;
-            return Ok(());
+            _ => return Ok(()),
         };
-        let page = self.dialect.page(&mut self.cursor, bounds, &body)?;
-        if body.len() as u64 <= bounds.bytes / 2 {
-            self.size = (self.size * 2).min(self.plan.batch_size);
+        let page = self.pager.handle_answer(&span, answer, &|row| self.scan.is_sent(row));
+        let Some(page) = page.inspect_err(|_| self.is_behind = true)? else { return Ok(()) };
+        if let Some(pass) = &mut self.pass {
+            let known = page.rows.iter().filter(|row| row.payload.is_none()).count();
+            pass.is_rereading = known * 2 > page.rows.len();
+            pass.rereading += now.since(asked_at) * u32::from(pass.is_rereading);
         }
-        let as_of = asked_at.0.checked_sub(self.plan.lag.as_millis() as u64);
-        self.complete_at = as_of.filter(|_| !page.has_more).map(Millis);
-        if page.rows.is_empty() && self.is_delivered() {
+        if page.has_new_rows() {
+            self.is_behind = true;
+        } else if self.scan.cursor.is_acked() {
             cx.request(Action::Moved);
         }
-        cx.request(Action::Report(reason::RUNNING, String::new()));
-        self.stage = Stage::Received(page);
-        self.finish_page(cx.now.mono);
+        self.audit.report(cx);
+        self.scan.begin(&page, span.until);
+        self.stage = Stage::Received(page, span.until);
+        self.finish_page(now);
         Ok(())
     }
 
-    /// Schedules the next page if this one is used up.
+    /// Schedules the next request if this page is used up, or if the journal has no room for it.
     fn finish_page(&mut self, now: Millis) {
-        if let Stage::Received(page) = &self.stage
-            && page.rows.is_empty()
-        {
-            self.stage = Stage::Due(if page.has_more { now } else { now + self.plan.interval });
+        let Stage::Received(page, until) = &self.stage else { return };
+        let is_due = match page.rows.front() {
+            // An ack may free room.
+            Some(row) if self.scan.has_room(row) || !self.scan.cursor.is_acked() => return,
+            Some(row) => self.scan.handle_overflow(row.entry.value, *until),
+            None => {
+                self.scan.end(page);
+                page.has_more || self.finish_pass(now)
+            }
+        };
+        self.stage = Stage::Due(if is_due { now } else { now + self.plan.interval });
+    }
+
+    /// Returns whether a count follows.
+    fn finish_pass(&mut self, now: Millis) -> bool {
+        self.is_behind = false;
+        let Some(Pass { began_at: Some(began_at), rereading, .. }) = self.pass.take() else {
+            return false;
+        };
+        self.complete_at = began_at.0.checked_sub(self.plan.lag.as_millis() as u64).map(Millis);
+        self.reread_at = now + rereading * REST_PER_WORK;
+        // A count of aggregates would not find a late point.
+        if self.plan.look_back.is_some() {
+            self.audit.prepare(now, &mut self.scan.cursor, &*self.pager.dialect);
         }
+        self.audit.query.is_some()
     }
 
     /// Asks for a credit if the next page is due.
@@ -143,22 +207,18 @@ impl<D: Dialect> Poller<D> {
         }
     }
 
-    /// Every row that was appended is acked.
-    fn is_delivered(&self) -> bool {
-        !self.has_moved && self.sealed.is_empty()
-    }
-
-    /// Drops what is read and not appended. The cursor still points to it.
+    /// Drops what is read and not appended. The next pass begins at the settled place.
     fn drop_input(&mut self) {
-        self.complete_at = None;
+        (self.pass, self.audit.query) = (None, None);
+        (self.reread_at, self.is_behind) = (Millis(0), true);
         self.stage = match self.stage {
-            Stage::Requested(..) | Stage::Cancelled => Stage::Cancelled,
+            Stage::Requested(..) | Stage::Counting | Stage::Cancelled => Stage::Cancelled,
             _ => Stage::Due(Millis(0)),
         };
     }
 }
 
-impl<D: Dialect> Source for Poller<D> {
+impl Source for Poller {
     fn mode(&self) -> SourceMode {
         SourceMode::Polling { destructive: false }
     }
@@ -187,7 +247,7 @@ impl<D: Dialect> Source for Poller<D> {
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         self.proceed(cx.now.mono);
-        let (Some(route), Stage::Received(page), false) =
+        let (Some(route), Stage::Received(page, _), false) =
             (&self.route, &mut self.stage, cx.batch.is_blocked())
         else {
             return Ok(Polled::Idle);
@@ -196,20 +256,24 @@ impl<D: Dialect> Source for Poller<D> {
             if cx.batch.should_yield() {
                 break;
             }
-            let Some(Row { key, id, time, payload }) = page.rows.pop_front() else { break };
+            let Some(row) = page.rows.pop_front_if(|row| self.scan.has_room(row)) else { break };
+            let Row { id, entry, closes, payload } = row;
+            let payload = payload.transpose();
             let payload = payload.map_err(|(reason, why)| SourceError::BadMessage(reason, why))?;
-            let (id, read_at) = ((id ^ self.salt).max(1), cx.now.wall.0);
-            let message = Found { id, read_at, time, payload: &payload };
-            if payload.is_empty() {
-                let row = message.describe();
-                cx.request(Action::CountError(format!("{row} has an empty payload: skipped")));
-            } else {
-                let Ok(()) = cx.batch.append(route, message);
+            if let Some(payload) = &payload {
+                let (id, time) = ((id ^ self.salt).max(1), Timestamp(entry.value));
+                let message = Found { id, read_at: cx.now.wall.0, time, payload };
+                if payload.is_empty() {
+                    let row = message.describe();
+                    cx.request(Action::CountError(format!("{row} has an empty payload: skipped")));
+                } else {
+                    let Ok(()) = cx.batch.append(route, message);
+                }
+                self.newest = self.newest.max(Some(time));
             }
-            self.dialect.advance(&mut self.cursor, key);
-            self.has_moved = true;
+            self.scan.advance(entry, closes, payload.is_some());
         }
-        if !page.rows.is_empty() {
+        if page.rows.front().is_some_and(|row| self.scan.has_room(row)) {
             return Ok(Polled::More);
         }
         self.finish_page(cx.now.mono);
@@ -237,10 +301,10 @@ impl<D: Dialect> Source for Poller<D> {
         let input = match &self.stage {
             Stage::Due(_) => input,
             Stage::Wanted(at) => Input { wanted: Some(bytes), oversized: announced(*at), ..input },
-            Stage::Requested(..) | Stage::Cancelled => {
+            Stage::Requested(..) | Stage::Counting | Stage::Cancelled => {
                 Input { reading: Some(bytes), oversized: announced(Millis(0)), ..input }
             }
-            Stage::Received(page) => {
+            Stage::Received(page, _) => {
                 Input { held: page.bytes, oversized: Oversized::Received(page.bytes), ..input }
             }
         };
@@ -248,63 +312,56 @@ impl<D: Dialect> Source for Poller<D> {
     }
 
     fn unsealed(&self) -> Unsealed {
-        Unsealed { moves_position: self.has_moved, ..Unsealed::default() }
+        Unsealed { moves_position: self.scan.cursor.has_moved(), ..Unsealed::default() }
     }
 
     fn sealed(&mut self, id: BatchId, _: u64) {
-        self.sealed.push_back((id, self.cursor.clone()));
-        self.has_moved = false;
+        self.scan.cursor.seal(id);
+        self.unsaved.push_back((id, self.newest));
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((id, cursor)) = self.sealed.pop_front_if(|(id, _)| *id < below) {
-            self.unsaved.push_back((id, cursor.to_string()));
-            self.acked = cursor;
+        self.scan.cursor.ack(below);
+        self.acked_below = below;
+        if let Some((_, newest)) = self.unsaved.iter().rfind(|(id, _)| *id < below) {
+            self.acked.newest = *newest;
         }
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        D::FORMAT.encode(&self.acked, self.acked.to_string())
+        let (scope, cursor) = (self.acked.scope.clone(), self.scan.cursor.save());
+        Saved { scope, cursor, ..self.acked }.encode(&self.plan)
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some((_, shown)) = self.unsaved.pop_front_if(|(id, _)| *id < durable.below()) {
-            self.durable = shown;
+        while let Some((_, newest)) = self.unsaved.pop_front_if(|(id, _)| *id < durable.below()) {
+            self.durable = newest;
         }
         cx.request(Action::Committed(Ok(())));
     }
 
     fn rewind(&mut self, _: &mut SourceCtx<'_>) {
         self.drop_input();
-        self.sealed.clear();
-        (self.cursor, self.has_moved) = (self.acked.clone(), false);
+        self.scan.cursor.rewind();
+        self.unsaved.retain(|(id, _)| *id < self.acked_below);
+        self.newest = self.acked.newest;
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
-        let has_rows = matches!(self.stage, Stage::Received(_));
-        self.complete_at.filter(|_| self.is_delivered() && !has_rows)
+        self.complete_at.filter(|_| !self.is_behind && self.scan.cursor.is_acked())
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (self.acked.to_string(), self.durable.clone());
+        let (position, durable_position) = (shown(self.acked.newest), shown(self.durable));
         SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
-}
-
-/// The stop when the reply for a single row exceeds the limit.
-pub(super) fn too_large(bounds: Bounds, cursor: &impl Display) -> SourceError {
-    let detail = format!(
-        "the reply for one row after position {cursor} exceeds max_reply_bytes = {}",
-        bounds.bytes
-    );
-    SourceError::BadMessage(reason::REPLY_TOO_LARGE, detail)
 }
 
 /// One row as a message.
 struct Found<'a> {
     id: u128,
     read_at: u64,
-    time: Option<Timestamp>,
+    time: Timestamp,
     payload: &'a [u8],
 }
 
@@ -331,6 +388,6 @@ impl Message for Found<'_> {
     }
 
     fn describe(&self) -> String {
-        self.time.map_or_else(|| "a row".to_owned(), |time| format!("a row at {time}"))
+        format!("a row at {}", self.time)
     }
 }

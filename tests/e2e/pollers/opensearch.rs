@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::Rig;
+use super::{Rig, wait_for_words};
 use crate::support::unique;
 
 fn put(url: &str, content_type: &str, body: &str) {
@@ -33,6 +33,7 @@ fn ties_across_shards_and_indices_are_delivered_once() {
         let settings = json!({ "number_of_shards": 2, "number_of_replicas": 0 });
         let body = json!({ "settings": settings, "mappings": mappings }).to_string();
         (0..2).for_each(|it| put(&format!("{url}/{}", index(it)), "application/json", &body));
+        put(&format!("{url}/{name}-empty"), "application/json", "{}");
         // Both indices have the same ids, and 20 documents have each timestamp.
         let wanted = |numbers: Range<u64>| {
             numbers.map(|n| {
@@ -62,6 +63,29 @@ fn ties_across_shards_and_indices_are_delivered_once() {
         write(&url, wanted(60..100));
         rig.assert_delivered(&rig.start(), 100);
     }
+}
+
+#[test]
+#[ignore = "needs a server: run scripts/opensearch"]
+fn a_late_document_is_read_within_the_look_back_and_reported_beyond_it() {
+    let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
+    let (rig, name) = (Rig::new(), unique("late").to_lowercase());
+    let document = |n: u64, at: &str| {
+        let at = format!("2020-01-01T00:{at}Z");
+        (name.clone(), n, json!({ "@timestamp": at, "value": n, "rank": 1 }))
+    };
+    write(&url, (0..).zip(["01:00", "03:00", "05:00", "07:00"]).map(|(n, at)| document(n, at)));
+    put(&format!("{url}/{name}-empty"), "application/json", "{}");
+    rig.configure(&format!(
+        "kind = 'elasticsearch'\nurl = '{url}'\nindex = '{name}*'\nbatch_size = 3\n\
+         polling_interval = '200ms'\ntimeout = '1m'\ntiebreaker_field = 'rank'"
+    ));
+    let daemon = rig.start();
+    rig.assert_delivered(&daemon, 4);
+    write(&url, [document(4, "06:30")]);
+    rig.assert_delivered(&daemon, 5);
+    write(&url, [document(5, "02:00")]);
+    wait_for_words(&daemon, &["rows_missed", "1 rows appeared behind"]);
 }
 
 #[test]

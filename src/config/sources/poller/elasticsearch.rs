@@ -20,7 +20,7 @@ pub(crate) struct SearchPlan {
     /// A JSON object in the query DSL.
     pub query: String,
     pub timestamp_field: String,
-    pub tiebreaker_field: String,
+    pub tiebreaker_field: Option<String>,
 }
 
 pub(in crate::config::sources) fn read(
@@ -28,14 +28,17 @@ pub(in crate::config::sources) fn read(
 ) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
     section.require("index", "the index, alias or pattern to read", "add index = \"…\"");
-    let field = |key, default: &str| section.or(key, read_name(section, key), default.to_owned());
-    let timestamp_field = field("timestamp_field", "@timestamp");
-    let tiebreaker_field = field("tiebreaker_field", "_id");
-    if tiebreaker_field == timestamp_field || ["_doc", "_score"].contains(&&*tiebreaker_field) {
+    let timestamp_field = read_name(section, "timestamp_field");
+    let timestamp_field = section.or("timestamp_field", timestamp_field, "@timestamp".to_owned());
+    let tiebreaker_field = read_name(section, "tiebreaker_field");
+    let unordered = [&*timestamp_field, "_doc", "_score"];
+    if tiebreaker_field.as_deref().is_some_and(|field| unordered.contains(&field)) {
         let seen = "a field that gives equal timestamps no lasting order";
-        let said = words(seen, "a field that is unique in its index", "name such a field, or _id");
+        let said = words(seen, "a keyword or a number", "name such a field, or remove the key");
         section.fail("tiebreaker_field", said);
     }
+    // Every search ends with these keys.
+    let tiebreaker_field = tiebreaker_field.filter(|it| it != "_seq_no" && it != "_index");
     let query = section.table("query").and_then(|_| json::read(section, "query"));
     let query = query.unwrap_or_else(|| r#"{"match_all":{}}"#.to_owned());
     let plan = |index| SearchPlan { index, query, timestamp_field, tiebreaker_field };
@@ -48,7 +51,23 @@ pub(in crate::config::sources) fn read(
     super::read(table, kind)
 }
 
+/// The server shows a key both encoded and as `id:api_key`.
+fn read_api_key(section: &Section<'_>) -> Option<Login> {
+    if section.has("username") || section.has("password") {
+        let said = words("two logins", "api_key, or username and password", "remove one of them");
+        section.fail("api_key", said);
+    }
+    let secret = section.credential("api_key")?;
+    let is_pair = secret.expose().contains(':');
+    let credentials =
+        if is_pair { STANDARD.encode(secret.expose()).into() } else { secret.clone() };
+    Some(Login { scheme: "ApiKey", credentials, secret })
+}
+
 fn read_login(section: &Section<'_>) -> Option<Login> {
+    if section.has("api_key") {
+        return read_api_key(section);
+    }
     if section.has("username") || section.has("password") {
         for key in ["username", "password"] {
             section.require(key, "both username and password, or neither", "add the key");

@@ -24,6 +24,17 @@ fn a_url_keeps_its_path_and_loses_its_final_slash() {
 }
 
 #[test]
+fn an_api_key_is_sent_in_its_encoded_form() {
+    for key in ["id:key", "aWQ6a2V5"] {
+        let keys =
+            format!("kind = 'elasticsearch'\nurl = 'http://h'\nindex = 'i'\napi_key = '{key}'");
+        let SourcePlan::Poller(plan) = parse(&keys).unwrap().source else { panic!("another kind") };
+        let login = plan.login.as_ref().unwrap();
+        assert_eq!((login.scheme, login.credentials.expose()), ("ApiKey", "aWQ6a2V5"));
+    }
+}
+
+#[test]
 fn bad_keys_are_refused_with_their_cause_and_without_secrets() {
     let search = |keys| format!("kind = 'elasticsearch'\nurl = 'http://h.invalid'\n{keys}");
     let sql = |keys| {
@@ -34,6 +45,7 @@ fn bad_keys_are_refused_with_their_cause_and_without_secrets() {
         ("kind = 'elasticsearch'\nurl = 'http://h.invalid?k=hunter2'".into(), "with a query"),
         (search("index = '..'"), "one of dots"),
         (search("index = 'i'\npassword = 'hunter2'"), "both username and password"),
+        (search("index = 'i'\napi_key = 'hunter2'\nusername = 'u'"), "two logins"),
         (search("index = 'i'\nquery = 'a'"), "write it as a table"),
         (search("index = 'i'\ntiebreaker_field = '_doc'"), "no lasting order"),
         (search("index = 'i'\nca_file = '/ca.pem'"), "without TLS"),

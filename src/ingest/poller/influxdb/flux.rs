@@ -6,10 +6,11 @@ use std::rc::Rc;
 use csv::StringRecord;
 use serde_json::{Map, Number, Value, json};
 
-use super::{Point, Record, hash_cells, time_of};
+use super::{COUNT_COLUMN, Point, Record, hash_cells, time_of};
 use crate::config::{CellFormat, InfluxPlan};
 use crate::ingest::poller::dialect::bad_reply;
 use crate::ingest::source::SourceError;
+use crate::time::Timestamp;
 
 /// The columns that describe the query and not the point.
 const VARYING: [&str; 4] = ["result", "table", "_start", "_stop"];
@@ -62,6 +63,31 @@ pub(super) fn parse(body: &[u8], cursor_field: &str) -> Result<Vec<Point<Line>>,
         points.push(Point { table, time, hash, record: line });
     }
     Ok(points)
+}
+
+/// A query for the number of `rows` in a range. A `yield` would return the rows as well.
+pub(super) fn count_query(
+    rows: &str,
+    field: &str,
+    after: Option<Timestamp>,
+    last: Timestamp,
+) -> String {
+    let rows = rows
+        .rsplit_once("|>")
+        .filter(|(_, step)| step.trim().starts_with("yield"))
+        .map_or(rows, |(rows, _)| rows);
+    let after = after.map(|time| format!("r[{field:?}] > {time} and ")).unwrap_or_default();
+    format!(
+        "{rows}\n|> filter(fn: (r) => {after}r[{field:?}] <= {last}) \
+         |> map(fn: (r) => ({{r with {COUNT_COLUMN}: 1}})) |> sum(column: {COUNT_COLUMN:?}) \
+         |> group() |> sum(column: {COUNT_COLUMN:?})"
+    )
+}
+
+pub(super) fn count(body: &[u8]) -> Option<u64> {
+    let mut reader = csv::ReaderBuilder::new().comment(Some(b'#')).from_reader(body);
+    let column = reader.headers().ok()?.iter().position(|name| name == COUNT_COLUMN)?;
+    reader.records().next()?.ok()?.get(column)?.parse().ok()
 }
 
 impl Line {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::value::RawValue;
 
-use super::{Point, Record, hash_cells, time_of};
+use super::{COUNT_COLUMN, Point, Record, hash_cells, time_of};
 use crate::config::{CellFormat, InfluxPlan};
 use crate::ingest::poller::dialect::bad_reply;
 use crate::ingest::source::SourceError;
+use crate::time::Timestamp;
 
 type Cells<'a> = BTreeMap<String, &'a RawValue>;
 
@@ -29,6 +30,24 @@ pub(super) fn parse<'a>(
     };
     let lines = body.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
     lines.filter(|line| !line.is_empty()).map(point).collect()
+}
+
+/// A query for the number of `rows` in a range.
+pub(super) fn count_query(
+    rows: &str,
+    field: &str,
+    after: Option<Timestamp>,
+    last: Timestamp,
+) -> String {
+    let (rows, field) = (rows.trim_end().trim_end_matches(';'), field.replace('"', "\"\""));
+    let after = after.map(|time| format!("\"{field}\" > '{time}' AND ")).unwrap_or_default();
+    format!(
+        "SELECT count(*) AS {COUNT_COLUMN} FROM ({rows}\n) WHERE {after}\"{field}\" <= '{last}'"
+    )
+}
+
+pub(super) fn count(body: &[u8]) -> Option<u64> {
+    serde_json::from_slice::<Cells<'_>>(body).ok()?.get(COUNT_COLUMN)?.get().parse().ok()
 }
 
 impl Line<'_> {

@@ -1,148 +1,161 @@
-//! The source against a model server that has large groups of equal times, returns them in any
-//! order, fails and exceeds the reply limit, while the source is rewound, paused and restarted.
+//! The source against a model server whose rows appear late, have large groups of equal times and
+//! come in any order. The server fails, exceeds the reply limit and refuses long ranges, while the
+//! source is rewound, paused and restarted.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use super::*;
 use crate::fanout::producer::Producer;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
-use crate::ingest::poller::dialect::{Page, Row};
-use crate::ingest::source::{BatchId, CheckpointFormat, Stop};
+use crate::ingest::poller::source::Stage;
+use crate::ingest::source::{BatchId, Stop};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::time::{Millis, Now, UnixMicros};
 
-/// The wall clock, in microseconds. One row lies within the lag, and is never read.
-const WALL: u64 = 100_000_000;
-const RECENT: i64 = 99_000_000_000;
+const SECOND: i64 = 1_000_000_000;
+/// The default look-back, within which a row appears.
+const LOOK_BACK: i64 = 60 * SECOND;
+const FIRST: i64 = 1_000 * SECOND;
 const MAX_REPLY: usize = 4096;
+/// The most times that one query of InfluxDB 3 may touch.
+const MAX_FILES: usize = 4;
 
-/// A dialect that reports the id and the number of each row that the source passes.
-struct Logged<D>(D, mpsc::Sender<(u128, u64)>);
-
-impl<D: Dialect> Dialect for Logged<D> {
-    const FORMAT: CheckpointFormat = D::FORMAT;
-    type Cursor = D::Cursor;
-    type Key = (D::Key, u128, u64);
-
-    fn query(&self, cursor: &D::Cursor, bounds: Bounds) -> Query {
-        self.0.query(cursor, bounds)
-    }
-
-    fn page(
-        &mut self,
-        cursor: &mut D::Cursor,
-        bounds: Bounds,
-        body: &[u8],
-    ) -> Result<Page<Self::Key>, SourceError> {
-        let Page { rows, bytes, has_more } = self.0.page(cursor, bounds, body)?;
-        let rows = rows.into_iter().map(|Row { key, id, time, payload }| {
-            let value: Value = serde_json::from_slice(payload.as_ref().unwrap()).unwrap();
-            Row { key: (key, id, value["value"].as_u64().unwrap()), id, time, payload }
-        });
-        Ok(Page { rows: rows.collect(), bytes, has_more })
-    }
-
-    fn advance(&self, cursor: &mut D::Cursor, (key, id, number): Self::Key) {
-        self.1.send((id, number)).unwrap();
-        self.0.advance(cursor, key);
-    }
+/// A row, which can be read from the time `appears` on.
+#[derive(Clone, Copy)]
+struct Point {
+    time: i64,
+    number: u64,
+    appears: i64,
 }
 
-/// The time and the number of each row.
 struct Server {
-    rows: Vec<(i64, u64)>,
+    rows: Vec<Point>,
+    /// The time up to which rows have appeared. It falls behind the clock while writers stall.
+    now: i64,
     /// The user's query compares with `>=`.
     is_inclusive: bool,
-    /// Flux limits each series by itself.
+    /// Flux limits each series by itself, and a sequence number is unique only in its shard.
     series: u64,
 }
 
 impl Server {
     fn new(rng: &mut fastrand::Rng) -> Server {
-        let (mut rows, mut time) = (Vec::new(), 10_000_000_000);
-        for _ in 0..rng.u8(1..8) {
-            time += rng.choice([1, 1, 2, 1_000_000]).unwrap();
-            for _ in 0..rng.choice([1, 2, 5, 14]).unwrap() {
-                rows.push((time, rows.len() as u64));
+        let (mut rows, mut time) = (Vec::new(), FIRST);
+        for _ in 0..rng.u8(1..16) {
+            time += rng.choice([1, 2, 1_000_000, 7 * SECOND, 25 * SECOND, 90 * SECOND]).unwrap();
+            for _ in 0..rng.choice([1, 1, 2, 5, 14]).unwrap() {
+                let appears = time + if rng.bool() { 0 } else { rng.i64(0..LOOK_BACK - SECOND) };
+                rows.push(Point { time, number: rows.len() as u64, appears });
             }
         }
-        rows.push((RECENT, 999));
-        Server { rows, is_inclusive: rng.bool(), series: rng.u64(1..4) }
+        rows.push(Point { time: i64::MAX / 2, number: 999, appears: 0 });
+        Server { rows, now: FIRST, is_inclusive: rng.bool(), series: rng.u64(1..4) }
     }
 
     fn answer(&mut self, query: &Query, rng: &mut fastrand::Rng) -> Answer {
         let request: Value = serde_json::from_str(&query.body).unwrap();
         rng.shuffle(&mut self.rows);
-        self.rows.sort_by_key(|(time, _)| *time);
+        self.rows.sort_by_key(|row| row.time);
         let body = match (request["q"].as_str(), request["query"].as_str()) {
             (Some(text), _) => self.sql(text),
-            (_, Some(text)) => self.flux(text, rng),
-            _ => self.search(&request),
+            (_, Some(text)) => Some(self.flux(text, rng)),
+            _ => Some(self.search(&request)),
         };
-        match rng.u8(..12) {
-            0 => Answer::Refused(503, "busy".into()),
-            1 => Answer::Body(b"<html>".to_vec()),
-            _ if body.len() > MAX_REPLY => Answer::TooLarge,
-            _ => Answer::Body(body.into_bytes()),
+        match (rng.u8(..30), body) {
+            (0, _) => Answer::Refused(503, "busy".into()),
+            (1, _) => Answer::Body(b"<html>".to_vec()),
+            (_, None) => Answer::Refused(500, "file limit".into()),
+            (_, Some(body)) if body.len() > MAX_REPLY => Answer::TooLarge,
+            (_, Some(body)) => Answer::Body(body.into_bytes()),
         }
     }
 
-    fn select(&self, text: &str, is_in: impl Fn(u64) -> bool) -> Vec<(Timestamp, u64)> {
-        let words: Vec<&str> = text.split(' ').collect();
-        let from = Timestamp::parse(words[0]).unwrap().0 + i64::from(!self.is_inclusive);
-        let rows = self.rows.iter().filter(|(time, number)| *time >= from && is_in(*number));
-        rows.take(words[1].parse().unwrap()).map(|(time, n)| (Timestamp(*time), *n)).collect()
+    fn visible(&self) -> impl Iterator<Item = &Point> {
+        self.rows.iter().filter(|row| row.appears <= self.now)
     }
 
-    fn sql(&self, text: &str) -> String {
-        let line = |(time, n)| format!("{{\"time\":\"{time}\",\"value\":{n}}}\n");
-        self.select(text, |_| true).into_iter().map(line).collect()
+    /// The rows in the range of a query, and its limit.
+    fn select(&self, text: &str) -> (Vec<Point>, usize) {
+        let words = || text.split([' ', '\'', ',', ')', '\n']);
+        let times: Vec<i64> = words().filter_map(Timestamp::parse).map(|it| it.0).collect();
+        let end = times.get(1).map_or(i64::MAX, |end| *end);
+        let range = times[0] + i64::from(!self.is_inclusive)..end;
+        let rows = self.visible().filter(|row| range.contains(&row.time)).copied();
+        (rows.collect(), words().find_map(|word| word.parse().ok()).unwrap())
+    }
+
+    fn sql(&self, text: &str) -> Option<String> {
+        let (rows, limit) = self.select(text);
+        let line = |Point { time, number, .. }: &Point| {
+            format!("{{\"time\":\"{}\",\"value\":{number}}}\n", Timestamp(*time))
+        };
+        let files = BTreeSet::from_iter(rows.iter().map(|row| row.time / (10 * SECOND)));
+        (files.len() <= MAX_FILES).then(|| match text.contains("count(*)") {
+            true => format!("{{\"tidegate_rows\":{}}}\n", rows.len()),
+            false => rows.iter().take(limit).map(line).collect(),
+        })
     }
 
     fn flux(&self, text: &str, rng: &mut fastrand::Rng) -> String {
-        let (head, start) =
-            ("#datatype,long,long,string,long\n,table,_start,_time,_value\n", rng.u8(..));
+        let ((rows, limit), start) = (self.select(text), rng.u8(..));
+        if text.contains("sum(") {
+            return format!(",table,tidegate_rows\n,0,{}\n", rows.len());
+        }
         let table = |series| {
-            let rows = self.select(text, |number| number % self.series == series).into_iter();
-            rows.map(move |(time, n)| format!(",{series},{start},{time},{n}\n"))
+            let rows =
+                rows.iter().filter(move |row| row.number % self.series == series).take(limit);
+            rows.map(move |it| format!(",{series},{start},{},{}\n", Timestamp(it.time), it.number))
         };
+        let head = "#datatype,long,long,string,long\n,table,_start,_time,_value\n";
         head.to_owned() + &(0..self.series).flat_map(table).collect::<String>()
     }
 
     fn search(&self, request: &Value) -> String {
         let range = &request["query"]["bool"]["filter"][1]["range"]["@timestamp"];
-        let until = Timestamp::parse(range["lte"].as_str().unwrap()).unwrap().0;
+        let bound = |word: &str| range[word].as_str().map(|it| Timestamp::parse(it).unwrap().0);
+        let range = bound("gte").unwrap_or(0)..=bound("lte").unwrap_or(i64::MAX);
+        let key = |row: &Point| (row.time / 1_000_000, row.number / self.series);
         let after = &request["search_after"];
-        let after = after[0].as_i64().map(|time| (time, after[1].as_str().unwrap().to_owned()));
-        let sorted: BTreeSet<_> = self.rows.iter().map(|(at, n)| (*at, n.to_string())).collect();
-        let hits = sorted.iter().filter(|it| Some(*it) > after.as_ref() && it.0 <= until);
-        let hits = hits.take(request["size"].as_u64().unwrap() as usize).map(|(time, id)| {
-            let source = json!({ "value": id.parse::<u64>().unwrap(), "text": "x".repeat(500) });
-            json!({ "_index": "i", "_id": id, "_source": source, "sort": [time, id, "i"] })
+        let after = after[0].as_i64().zip(after[1].as_u64());
+        let is_wanted = |row: &&Point| range.contains(&row.time) && Some(key(row)) > after;
+        let mut rows: Vec<_> = self.visible().filter(is_wanted).collect();
+        rows.sort_by_key(|row| key(row));
+        let hits = rows.iter().take(request["size"].as_u64().unwrap() as usize).map(|row| {
+            let (source, id) =
+                (json!({ "value": row.number, "text": "x".repeat(400) }), row.number);
+            json!({ "_index": "i", "_id": id.to_string(), "_source": source, "sort": key(row) })
         });
-        search_reply(&hits.collect::<Vec<_>>()).to_string()
+        let mut reply = search_reply(&hits.collect::<Vec<_>>());
+        reply["hits"]["total"] = json!({ "value": rows.len() });
+        reply.to_string()
     }
 }
 
 /// One run of the daemon, in which the test plays the feed and the worker.
-struct Process<D: Dialect> {
-    source: Poller<Logged<D>>,
+struct Process {
+    source: Poller,
     producer: Producer,
     now: Now,
     asked: Option<Query>,
     /// The batches that are not acked, each with the length of the log at its end.
     sealed: VecDeque<(BatchId, usize)>,
+    errors: Vec<String>,
 }
 
-impl<D: Dialect> Process<D> {
-    fn start(routed: &RoutedPlan, dialect: Logged<D>, saved: Option<&Checkpoint>) -> Process<D> {
-        let source = Poller::new("key", &plan_of(routed), dialect, saved).unwrap();
+impl Process {
+    fn start(
+        routed: &RoutedPlan,
+        capacity: usize,
+        saved: Option<&Checkpoint>,
+        now: Now,
+    ) -> Process {
+        let mut source = Poller::new("key", &plan_of(routed), saved).unwrap();
+        source.scan.capacity = capacity;
         let producer = Producer::with_plan(routed.delivery.clone());
-        let now = Now { mono: Millis(60_000), wall: UnixMicros(WALL) };
-        let mut process = Process { source, producer, now, asked: None, sealed: VecDeque::new() };
+        let (sealed, errors) = Default::default();
+        let mut process = Process { source, producer, now, asked: None, sealed, errors };
         process.restart(|_, _| {});
         process
     }
@@ -160,8 +173,12 @@ impl<D: Dialect> Process<D> {
         };
         let result = call(&mut self.source, &mut cx);
         for action in actions {
-            if let Action::Worker(WorkerRequest::Poller(query)) = action {
-                assert!(self.asked.replace(query).is_none(), "two requests are outstanding");
+            match action {
+                Action::Worker(WorkerRequest::Poller(query)) => {
+                    assert!(self.asked.replace(query).is_none(), "two requests are outstanding");
+                }
+                Action::CountError(text) => self.errors.push(text),
+                _ => {}
             }
         }
         result
@@ -175,65 +192,87 @@ impl<D: Dialect> Process<D> {
         });
     }
 
-    fn work(&mut self, server: &mut Server, rng: &mut fastrand::Rng) {
+    /// Takes one step, and returns the id and the number of each row that it appends.
+    fn work(&mut self, server: &mut Server, rng: &mut fastrand::Rng) -> Vec<(u128, u64)> {
         let event = match self.asked.take() {
             Some(query) => SourceEvent::Worker(WorkerEvent::Poller(server.answer(&query, rng))),
             None if self.source.input().wanted.is_some() => {
                 SourceEvent::Credit { linger: Duration::ZERO }
             }
-            None => {
-                self.now.mono.0 += 10_000;
-                self.call(|source, cx| source.poll(cx)).unwrap();
-                return;
-            }
+            None => return self.poll(),
         };
         match self.call(|source, cx| source.handle_event(cx, event)) {
             Ok(()) => {}
             Err(SourceError::Retry(..)) => self.restart(|_, _| {}),
             Err(other) => panic!("{other:?}"),
         }
+        Vec::new()
     }
+
+    fn poll(&mut self) -> Vec<(u128, u64)> {
+        let mut rows = Vec::new();
+        if let Stage::Received(page, _) = &self.source.stage {
+            rows.extend(page.rows.iter().filter_map(|row| {
+                let value: Value =
+                    serde_json::from_slice(row.payload.as_ref()?.as_ref().ok()?).ok()?;
+                Some((row.id, value["value"].as_u64()?))
+            }));
+        }
+        let before = self.producer.open_messages();
+        self.call(|source, cx| source.poll(cx)).unwrap();
+        rows.truncate((self.producer.open_messages() - before) as usize);
+        rows
+    }
+}
+
+fn now_at(nanos: i64) -> Now {
+    Now { mono: Millis(nanos as u64 / 1_000_000), wall: UnixMicros(nanos as u64 / 1_000) }
 }
 
 /// The log is cut back to the position that the source returns to. It must end up with every row
 /// exactly once, and a row that is read again must have the same id.
-fn run<D: Dialect>(seed: u64, routed: &RoutedPlan, dialect: impl Fn() -> D) {
-    let (mut rng, (sender, passed)) = (fastrand::Rng::with_seed(seed), mpsc::channel());
-    let mut log: Vec<(u128, u64)> = Vec::new();
-    let (mut server, mut ids) = (Server::new(&mut rng), HashMap::new());
-    let start =
-        |saved: Option<&_>| Process::start(routed, Logged(dialect(), sender.clone()), saved);
-    let (mut process, mut acked, mut saved) = (start(None), 0, (None, 0));
+fn run(seed: u64, routed: &RoutedPlan) {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let (mut server, mut ids, mut log) = (Server::new(&mut rng), HashMap::new(), Vec::new());
+    // A full journal relies on the clock, so only a large one outlasts writers that stall.
+    let (capacity, delay) = rng.choice([(4, 0), (20, 0), (999, 0), (999, 600 * SECOND)]).unwrap();
+    let end = server.rows.iter().map(|row| row.appears).max().unwrap() + delay + 10 * SECOND;
+    let mut clock = FIRST + rng.choice([0, 0, 500 * SECOND]).unwrap();
+    let start = |saved: Option<&_>, clock| Process::start(routed, capacity, saved, now_at(clock));
+    let (mut process, mut acked, mut saved) = (start(None, clock), 0, (None, 0));
     for batch in 0.. {
-        assert!(batch < 50_000, "seed {seed}: the source does not finish");
-        match rng.u8(..40) {
-            0..6 if process.source.unsealed().moves_position => {
+        assert!(batch < 100_000, "seed {seed}: the source does not finish");
+        clock += rng.i64(0..SECOND);
+        (process.now, server.now) = (now_at(clock), clock - delay);
+        match rng.u8(..120) {
+            0..15 if process.source.unsealed().moves_position => {
                 process.source.sealed(batch, 0);
                 process.sealed.push_back((batch, log.len()));
             }
-            6..12 => {
+            15..30 => {
                 let Some((id, end)) = process.sealed.pop_front() else { continue };
                 process.source.acked(id + 1);
                 acked = end;
             }
-            12..16 => saved = (Some(process.source.checkpoint()), acked),
-            16 => process.restart(|_, _| {}),
-            17 => {
+            30..40 => saved = (Some(process.source.checkpoint()), acked),
+            40 if batch < 3_000 => process.restart(|_, _| {}),
+            41 if batch < 3_000 => {
                 process.restart(|source, cx| source.rewind(cx));
                 process.sealed.clear();
                 log.truncate(acked);
             }
-            18 => {
-                (process, acked) = (start(saved.0.as_ref()), saved.1);
+            42 if batch < 3_000 => {
+                (process, acked) = (start(saved.0.as_ref(), clock), saved.1);
                 log.truncate(acked);
             }
-            _ => process.work(&mut server, &mut rng),
+            _ => log.extend(process.work(&mut server, &mut rng)),
         }
-        log.extend(passed.try_iter());
         for (id, number) in &log[acked..] {
             assert_eq!(ids.entry(*number).or_insert(*id), id, "seed {seed}");
         }
-        if process.source.lag_as_of().is_some() {
+        assert_eq!(process.errors, [""; 0], "seed {seed}");
+        assert!(process.source.scan.cursor.acked().1 <= capacity + 100, "seed {seed}");
+        if process.source.lag_as_of() > Some(now_at(end).mono) {
             break;
         }
     }
@@ -243,18 +282,39 @@ fn run<D: Dialect>(seed: u64, routed: &RoutedPlan, dialect: impl Fn() -> D) {
     assert_eq!(BTreeSet::from_iter(ids.values()).len(), numbers.len(), "seed {seed}");
 }
 
+fn dialects() -> [String; 3] {
+    let sql = sql("WHERE time > '$cursor' ORDER BY time LIMIT $limit");
+    let all = [SEARCH.to_owned(), flux("range(start: $cursor) $limit"), sql];
+    all.map(|keys| format!("{keys}max_reply_bytes = {MAX_REPLY}\n"))
+}
+
 #[test]
-fn every_document_is_read_once_with_a_stable_id() {
-    for size in [1, 3, 10] {
-        let routed = routed(&format!("{SEARCH}batch_size = {size}\nmax_reply_bytes = {MAX_REPLY}"));
-        (0..25).for_each(|seed| run(seed, &routed, || search_of(&routed)));
+fn every_row_is_read_once_with_a_stable_id() {
+    for keys in dialects() {
+        for size in [1, 3, 10] {
+            let routed = routed(&format!("{keys}batch_size = {size}"));
+            (0..12).for_each(|seed| run(size * 100_000 + seed, &routed));
+        }
     }
 }
 
 #[test]
-fn every_point_is_read_once_with_a_stable_id() {
-    for (keys, size) in [FLUX, SQL].into_iter().flat_map(|keys| [1, 3, 10].map(|it| (keys, it))) {
-        let routed = routed(&format!("{keys}batch_size = {size}\nmax_reply_bytes = {MAX_REPLY}"));
-        (0..25).for_each(|seed| run(seed, &routed, || influx_of(&routed)));
+fn a_row_that_is_later_than_the_look_back_is_reported_once() {
+    for keys in dialects() {
+        let point = |number: u64, late| {
+            let time = FIRST + number as i64 * 100 * SECOND;
+            Point { time, number, appears: if late { 3 * FIRST } else { 0 } }
+        };
+        let rows = (0..6).map(|number| point(number, number == 1)).collect();
+        let mut server = Server { rows, now: 0, is_inclusive: false, series: 1 };
+        let mut process = Process::start(&routed(&keys), 999, None, now_at(2 * FIRST));
+        let (mut rng, mut read) = (fastrand::Rng::with_seed(1), 0);
+        for second in 0..2_000 {
+            server.now = 2 * FIRST + second * SECOND;
+            process.now = now_at(server.now);
+            read += process.work(&mut server, &mut rng).len();
+        }
+        assert_eq!((read, process.errors.len()), (5, 1), "{keys}");
+        assert!(process.errors[0].starts_with("1 rows appeared behind"), "{:?}", process.errors);
     }
 }
