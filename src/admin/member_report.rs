@@ -24,8 +24,8 @@ const SOURCE_FIELDS: [&str; 10] = [
     "capture",
     "routed",
     "consumer_offsets",
-    "bottleneck",
     "readiness",
+    "bottleneck",
 ];
 const FEED_FIELDS: [&str; 11] = [
     "upstream",

@@ -36,6 +36,7 @@ use super::verify::{self, Saved, Scope, Start};
 use super::{Exit, readiness, report};
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
 use crate::control::offsets::Rules;
+use crate::control::readiness::Names;
 use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
 
@@ -107,7 +108,7 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
     if args.undo {
         return topics::undo(args, &mut *mirror).map(|()| Exit::Ok);
     }
-    let configured = (config, source);
+    let names = readiness::names(config, source).without(mirror.held_topics()?.cut_over());
     let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
     let mut summary =
@@ -115,8 +116,7 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
     summary.warnings.extend(warning);
     summary.topics.clone_from(&args.topic);
     let topics = BTreeSet::new();
-    let mut cutover =
-        Cutover { args, configured, config: &config, source, mirror, topics, summary };
+    let mut cutover = Cutover { args, config: &config, source, names, mirror, topics, summary };
     let failure = cutover.perform().err();
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
@@ -131,11 +131,10 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
 
 struct Cutover<'a> {
     args: &'a CutoverArgs,
-    /// With every topic, which the translation of permissions needs. The next two fields have only
-    /// the topics that move.
-    configured: (&'a Config, &'a MirrorPlan),
     config: &'a Config,
     source: &'a MirrorPlan,
+    /// Of the whole source, of which `config` may have only some topics.
+    names: Names,
     mirror: Box<dyn Mirror + 'a>,
     /// Every topic that the state files or a survey have shown.
     topics: BTreeSet<TopicPlan>,
@@ -184,7 +183,7 @@ impl Cutover<'_> {
         if !self.summary.is_refused() {
             // The marks can be removed only if the destination answers.
             destination::count_marked(self.config, &self.plan()).map_err(peer)?;
-            let failback = self.configured.0.direction(&self.source.key).map(|it| it.reversed());
+            let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
             self.mirror.stop_for_good(failback.as_ref())?;
             self.summary.is_cut_over = true;
         }
@@ -339,9 +338,12 @@ impl Cutover<'_> {
             let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
             let rules =
                 Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
-            let (config, source) = self.configured;
-            let (readiness, offsets) =
-                readiness::examine(config, source, (&plan.topics, entries), rules);
+            let (readiness, offsets) = readiness::examine(
+                self.config,
+                (self.source, &self.names),
+                (&plan.topics, entries),
+                rules,
+            );
             (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
         }
         match self.survey()? {

@@ -57,7 +57,7 @@ struct Totals {
 
 pub(super) fn run(args: &PlanArgs) -> Exit {
     let config = match super::saved_state::load_config(&args.config) {
-        Ok(config) => config,
+        Ok(config) => super::saved_state::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
     let (mirrors, reports): (Vec<_>, Vec<_>) = match ask(&config, args.source.as_deref()) {
@@ -105,14 +105,12 @@ fn ask(
     let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
     let built = Runtimes::new(IoDriver::Epoll).build();
     let (mut runtime, _) = built.map_err(|it| (Exit::Findings, format!("cannot start: {it}")))?;
-    let copied = super::saved_state::without_cut_over(config.clone());
     let each = chosen.into_iter().map(|source| {
-        let rest =
-            copied.mirrors.iter().find(|it| it.key == source.key).map_or(&**source, |it| &**it);
-        let outlook = runtime.block_on(outlook::ask(&copied, rest, &files, running))?;
+        let outlook = runtime.block_on(outlook::ask(config, source, &files, running))?;
         let readiness = (source.partitions == Partitions::Preserve).then(|| {
             let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
             let topics = (&outlook.selected.plan.topics[..], entries.iter());
+            let source = (source, &readiness::names(config, source));
             readiness::examine(config, source, topics, Rules { is_dry: true, ..Rules::default() }).0
         });
         Ok((outlook, readiness))

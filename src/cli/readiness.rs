@@ -10,13 +10,17 @@ use crate::control::readiness::{Check, Mode, Names};
 use crate::statefile::FeedState;
 use crate::status::readiness::Readiness;
 
+pub(super) fn names(config: &Config, source: &MirrorPlan) -> Names {
+    Names::new(&source.topics, &config.mirror_options(&source.key).selection)
+}
+
 /// Returns the report, and the pass over the consumer offsets that is a part of it.
 ///
-/// `source` is the mirror as it is configured, `topics` are those whose clients move, and `entries`
+/// `names` are those of the whole mirror, `topics` are those whose clients move, and `entries`
 /// their saved positions. The standalone consumers of the configuration are added to `rules`.
 pub(super) fn examine<'a>(
     config: &Config,
-    source: &MirrorPlan,
+    (source, names): (&MirrorPlan, &Names),
     (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
     rules: Rules,
 ) -> (Readiness, Report) {
@@ -24,14 +28,18 @@ pub(super) fn examine<'a>(
     let mut copies = Copies::saved(entries);
     copies.restrict_to(topics);
     let others = config.mirrors.iter().filter(|it| it.key != source.key);
-    let others: Vec<Names> = others
-        .filter(|it| it.to.key == source.to.key)
-        .map(|it| Names::new(&it.topics, &config.mirror_options(&it.key).selection))
-        .collect();
+    let others: Vec<Names> =
+        others.filter(|it| it.to.key == source.to.key).map(|it| self::names(config, it)).collect();
     let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
     let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
-    let check =
-        Check { plan: source, options: &options, others: &others, moving: Some(&moving), mode };
+    let check = Check {
+        plan: source,
+        options: &options,
+        names,
+        others: &others,
+        moving: Some(&moving),
+        mode,
+    };
     let rules = rules.with_standalone(&options.standalone_consumers);
     let both = with_clusters(config, source, async |Clusters { up, down }: &mut Clusters| {
         let offsets = sync_once(&mut up.link, &mut down.link, &copies, rules).await;

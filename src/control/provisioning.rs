@@ -15,7 +15,7 @@ use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
 use super::readiness::{self, task::ReadinessWatch};
 use super::{Control, FeedHome, control_file, held_topics};
-use crate::batch::FeedId;
+use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
 use crate::control::provision::{
@@ -175,6 +175,10 @@ impl Source {
         self.needs_logout.get()
             || self.readiness.needs_logout.get()
             || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
+    }
+
+    pub(super) fn cut_over_topics(&self) -> Vec<TopicName> {
+        self.held.borrow().0.cut_over().cloned().collect()
     }
 
     /// Whether a pattern matches an upstream stream without topics.

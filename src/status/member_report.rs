@@ -103,27 +103,29 @@ pub(crate) fn combine(
             whole[name] = found.clone();
         }
     }
-    if let Some(readiness) = readiness(parts.clone().filter_map(|it| it.status.get("readiness"))) {
-        whole["readiness"] = readiness;
-    }
     // Each owner syncs its own partitions, so the one with the oldest round speaks for all.
     let copying = parts.filter(|it| it.status["feeds"].get(0).is_some());
-    let offsets = copying.filter_map(|it| it.status.get("consumer_offsets"));
+    let offsets = copying.clone().filter_map(|it| it.status.get("consumer_offsets"));
     if let Some(oldest) = offsets.min_by_key(|it| it["last_round"].as_str()) {
         whole["consumer_offsets"] = oldest.clone();
+    }
+    let reports: Vec<_> = copying.filter_map(|it| it.status.get("readiness")).collect();
+    if !reports.is_empty() {
+        whole["readiness"] = readiness(&reports, waiting.is_none());
     }
     Some(whole)
 }
 
-/// Each owner compares the consumer groups of its own partitions, so all their entries count.
-fn readiness<'a>(reports: impl Iterator<Item = &'a Value> + Clone) -> Option<Value> {
-    let checked_at = reports.clone().map(|it| it["checked_at"].as_str()).min()?;
-    let [obstacles, warnings] = ["obstacles", "warnings"].map(|list| {
-        let mut seen = BTreeSet::new();
-        let all = reports.clone().filter_map(|it| it[list].as_array()).flatten();
-        all.filter(|it| seen.insert(it.to_string())).collect::<Vec<_>>()
-    });
-    Some(json!({"checked_at": checked_at, "obstacles": obstacles, "warnings": warnings}))
+/// Each owner compares the offsets of its own partitions. A repeated entry is listed once.
+fn readiness(reports: &[&Value], is_complete: bool) -> Value {
+    let oldest = reports.iter().map(|it| it["checked_at"].as_str()).min().flatten();
+    let mut whole = json!({"checked_at": oldest.filter(|_| is_complete)});
+    for list in ["obstacles", "warnings"] {
+        let (entries, mut seen) =
+            (reports.iter().filter_map(|it| it[list].as_array()), BTreeSet::new());
+        whole[list] = entries.flatten().filter(|it| seen.insert(it.to_string())).cloned().collect();
+    }
+    whole
 }
 
 /// The members' parts of one source.
@@ -308,9 +310,18 @@ mod tests {
     }
 
     #[test]
+    fn the_readiness_reports_of_the_owners_are_joined() {
+        let report =
+            |at, obstacle| json!({"checked_at": at, "obstacles": [obstacle], "warnings": ["w"]});
+        let joined = readiness(&[&report("2", "a"), &report("1", "b")], true);
+        assert_eq!(joined, json!({"checked_at": "1", "obstacles": ["a", "b"], "warnings": ["w"]}));
+        let all = whole(|_, part| part.status["readiness"] = report("1", "b")).unwrap();
+        assert_eq!(all["readiness"], report("1", "b"));
+    }
+
+    #[test]
     fn units_that_no_current_report_covers_leave_the_lag_unknown() {
-        type Change = fn(&mut GroupStatus, &mut Part);
-        let changes: [(Change, &str); 3] = [
+        let changes: [(fn(&mut GroupStatus, &mut Part), &str); 3] = [
             (|group, _| group.members[1].owns[0].partitions = vec![2], "the report of b"),
             (|_, part| part.is_paused = true, "the report of b"),
             (|group, _| _ = group.members.pop(), "1 of its units wait"),
@@ -326,14 +337,6 @@ mod tests {
             );
         }
         assert_eq!(whole(|group, _| group.members[1].sends_reports = false), None);
-    }
-
-    #[test]
-    fn the_readiness_has_each_entry_of_any_owner_once_and_is_as_old_as_the_oldest() {
-        let a = json!({"checked_at": "2", "obstacles": ["x"], "warnings": ["w"]});
-        let b = json!({"checked_at": "1", "obstacles": ["y"], "warnings": ["w"]});
-        let all = json!({"checked_at": "1", "obstacles": ["x", "y"], "warnings": ["w"]});
-        assert_eq!(readiness([&a, &b].into_iter()), Some(all));
     }
 
     #[test]

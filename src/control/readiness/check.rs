@@ -30,9 +30,9 @@ pub(crate) enum Mode<'a> {
 
 /// One check of one mirror.
 pub(crate) struct Check<'a> {
-    /// With the listed topics only.
     pub plan: &'a MirrorPlan,
     pub options: &'a MirrorOptions,
+    pub names: &'a Names,
     /// The other mirrors that write to the same cluster.
     pub others: &'a [Names],
     /// The upstream topics whose clients move, unless all do.
@@ -91,10 +91,6 @@ impl Check<'_> {
         (Peer { key: &self.plan.from.key, link: up }, Peer { key: &self.plan.to.key, link: down })
     }
 
-    fn names(&self) -> Names {
-        Names::new(&self.plan.topics, &self.options.selection)
-    }
-
     /// The mirror creates a stream with its first topic, so only those without any are missing.
     async fn streams(
         &self,
@@ -102,8 +98,8 @@ impl Check<'_> {
         down: &mut Peer<'_>,
         report: &mut Readiness,
     ) -> Result<(), Error> {
-        let names = self.names();
-        let mut empty = up.selected_streams(&names).await?;
+        let names = self.names;
+        let mut empty = up.selected_streams(names).await?;
         empty.retain(|it| it.topics == 0 && names.stream_copy_of(&it.name).is_some());
         if empty.is_empty() {
             return Ok(());
@@ -176,7 +172,7 @@ impl Check<'_> {
             return Ok(());
         }
         // After the grants, so that an id which they name is unused only if it was deleted.
-        let mirrors = Mirrors { own: &self.names(), others: self.others, moving: self.moving };
+        let mirrors = Mirrors { own: self.names, others: self.others, moving: self.moving };
         let places = Places::new(&mirrors, &up.catalog().await?, &down.catalog().await?);
         let mut local = Vec::new();
         for (UserInfo { name, .. }, upstream, granted) in grants {

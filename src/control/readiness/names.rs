@@ -12,15 +12,26 @@ pub(crate) struct Names {
     copies: BTreeMap<TopicName, TopicName>,
     written: BTreeSet<TopicName>,
     selection: Selection,
+    /// The copies that were cut over, and so no longer follow upstream.
+    pub(super) moved: BTreeSet<TopicName>,
 }
 
 impl Names {
     pub fn new(listed: &[TopicPlan], selection: &Selection) -> Names {
-        Names {
+        let names = Names {
             copies: listed.iter().map(|it| (it.upstream.clone(), it.downstream.clone())).collect(),
             written: listed.iter().map(|it| it.downstream.clone()).collect(),
-            selection: selection.clone(),
-        }
+            selection: Selection { cut_over: BTreeSet::new(), ..selection.clone() },
+            moved: BTreeSet::new(),
+        };
+        names.without(&selection.cut_over)
+    }
+
+    /// These upstream topics were cut over.
+    pub fn without<'a>(mut self, cut_over: impl IntoIterator<Item = &'a TopicName>) -> Names {
+        let moved: Vec<_> = cut_over.into_iter().filter_map(|it| self.copy_of(it)).collect();
+        self.moved.extend(moved);
+        self
     }
 
     pub(super) fn copy_of(&self, upstream: &TopicName) -> Option<TopicName> {

@@ -31,6 +31,8 @@ struct Surplus {
     names: Vec<String>,
     /// One of them lets it poll or send.
     reaches_messages: bool,
+    /// The same, apart from sends to copies, which remain when producers are stopped upstream.
+    reaches_too_far: bool,
 }
 
 impl Surplus {
@@ -40,6 +42,7 @@ impl Surplus {
         if let Some((right, name)) = found.next_back() {
             self.names.push(format!("{name} on {}", place.label.escape_debug()));
             self.reaches_messages |= is_data(*right);
+            self.reaches_too_far |= *right == Right::Poll || (is_data(*right) && !place.is_copy);
         }
     }
 }
@@ -103,7 +106,9 @@ impl User<'_> {
             true => "sync_permissions does not cover that, so correct it there",
             false => "grants go by id, so correct them there or set sync_permissions = true",
         };
-        let is_obstacle = (more.reaches_messages || is_misnumbered) && self.is_moving(here);
+        let is_astray = more.reaches_messages && (less.reaches_messages || self.repeats_ids(here));
+        let is_obstacle =
+            (more.reaches_too_far || is_astray || is_misnumbered) && self.is_moving(here);
         let detail = format!("user {:?} {}: {fix}", self.name, seen.join(", and "));
         report.add(is_obstacle, kind::PERMISSIONS, detail);
     }
@@ -124,6 +129,13 @@ impl User<'_> {
             let has =
                 |it| allows(here, it, place.here) || allows(self.upstream, it, place.upstream);
             has(Right::Poll) || has(Right::Send)
+        })
+    }
+
+    fn repeats_ids(&self, here: &Grants) -> bool {
+        here.entries().iter().any(|entry| {
+            let stream = self.places.streams.get(&entry.stream_id);
+            stream.is_some_and(|stream| self.is_misnumbered(entry, stream))
         })
     }
 
@@ -149,6 +161,7 @@ impl User<'_> {
             } else if let Some(entry) = here.entries().iter().find(|it| it.stream_id == *id)
                 && !self.is_misnumbered(entry, stream)
             {
+                // The stream is no copy, so the grant is the destination's own business.
                 wanted.push(entry.clone());
             }
         }
@@ -185,8 +198,7 @@ impl User<'_> {
         }
     }
 
-    /// Whether a grant on a stream that is no copy was taken from upstream with its number. Any
-    /// other grant there is the destination's own business.
+    /// Whether a grant was taken from upstream with its number, and reaches something else here.
     fn is_misnumbered(&self, entry: &WireStreamPermissions, stream: &StreamPlaces) -> bool {
         let mut alone = Grants(None);
         alone.push(entry.clone());

@@ -27,9 +27,9 @@ pub(super) struct Place {
 
 #[derive(Debug)]
 pub(super) struct StreamPlaces {
-    /// `None` if it has copies from several streams, or belongs to another mirror.
+    /// `None` if it has copies from several streams, or none beside topics that are left out.
     pub stream: Option<Place>,
-    /// Without those that another mirror writes.
+    /// Without those that another mirror writes, and those that were cut over.
     pub topics: Vec<Place>,
     /// The ids of all its topics.
     pub topic_ids: BTreeSet<u32>,
@@ -67,13 +67,17 @@ impl Places {
                 let name = TopicName::new(stream, topic);
                 let is_moving = mirrors.moving.is_none_or(|it| it.contains(&name));
                 let original = ((Some(*stream_id), Some(*id)), is_moving);
-                originals.extend(mirrors.own.copy_of(&name).map(|copy| (copy, original)));
+                let copy = mirrors.own.copy_of(&name).filter(|it| !mirrors.own.moved.contains(it));
+                originals.extend(copy.map(|copy| (copy, original)));
             }
         }
         let mut streams = BTreeMap::new();
         for (stream, (id, topics)) in destination {
             let namesake = upstream.get(whole.get(stream).copied().unwrap_or(stream));
-            let is_others = |name: &TopicName| mirrors.others.iter().any(|it| it.may_write(name));
+            let is_others = |name: &TopicName| {
+                mirrors.own.moved.contains(name)
+                    || mirrors.others.iter().any(|it| it.may_write(name))
+            };
             let mut places = Vec::new();
             for (topic, topic_id) in topics {
                 let name = TopicName::new(stream, topic);
@@ -89,7 +93,8 @@ impl Places {
             }
             let copies = || places.iter().filter(|it| it.is_copy);
             let origins: BTreeSet<u32> = copies().filter_map(|it| it.upstream.0).collect();
-            let is_copy = !origins.is_empty() || whole.contains_key(stream);
+            let is_copy =
+                !origins.is_empty() || (whole.contains_key(stream) && places.len() == topics.len());
             let is_shared = places.len() < topics.len() || is_others(&TopicName::new(stream, ""));
             let place = (origins.len() <= 1 && (is_copy || !is_shared)).then(|| Place {
                 label: format!("stream {stream}"),

@@ -66,8 +66,10 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
         let began = control.clock.now().mono;
         if is_allowed() && (is_standby(options) || source.has_empty_streams()) {
             let others = other_mirrors(&control, &source);
+            let names =
+                Names::new(&plan.topics, &options.selection).without(&source.cut_over_topics());
             let mode = Mode::Apply(&is_allowed);
-            let check = Check { plan, options, others: &others, moving: None, mode };
+            let check = Check { plan, options, names: &names, others: &others, moving: None, mode };
             let work = async {
                 if is_standby(options) {
                     let (report, is_complete) = check.run(&mut up, &mut down).await;

@@ -75,6 +75,33 @@ fn fewer_rights_are_a_warning_and_so_is_a_user_of_other_topics() {
 }
 
 #[test]
+fn a_producer_that_is_stopped_upstream_may_move_and_one_that_sends_elsewhere_may_not() {
+    let places = &places(&pattern("shop", ""), &[], ["other/t shop/t", "shop/t local/t"]);
+    let send = |id| grants(&[(Right::Send, id, None)]);
+    let both = grants(&[(Right::Send, 0, None), (Right::Send, 1, None)]);
+    for (upstream, here, obstacles) in
+        [(grants(&[]), send(0), 0), (send(0), send(0), 1), (send(1), both, 1)]
+    {
+        let report = compare(&User { name: "app", places, upstream: &upstream }, &here);
+        assert_eq!(
+            (report.obstacles.len(), report.entries().count()),
+            (obstacles, 1),
+            "{report:?}"
+        );
+    }
+}
+
+#[test]
+fn the_grants_on_a_topic_that_was_cut_over_no_longer_follow_upstream() {
+    let own = pattern("*", "e.").without(&[TopicName::new("a", "x"), TopicName::new("b", "x")]);
+    let places = &places(&own, &[], ["a/x a/y b/x", "e.a/x e.a/y e.b/x"]);
+    let user = User { name: "app", places, upstream: &grants(&[]) };
+    let all = [(Right::Poll, 0, Some(0)), (Right::Poll, 1, None), (Right::Poll, 0, Some(1))];
+    assert_eq!(user.translate(&grants(&all)), grants(&all[..2]));
+    assert_eq!(compare(&user, &grants(&all[..2])), Readiness::default());
+}
+
+#[test]
 fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
     let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
     let translated = |own: &Names, down| {

@@ -65,7 +65,10 @@ impl Rig {
             text = text.replace(&listed, "\"*\"");
         }
         text.push_str(&self.coordination);
-        std::fs::write(self.home.config_file(), text).expect("a configuration file");
+        // A daemon that is starting may be reading it.
+        if std::fs::read_to_string(self.home.config_file()).ok().as_ref() != Some(&text) {
+            std::fs::write(self.home.config_file(), text).expect("a configuration file");
+        }
         self.home.config_file().display().to_string()
     }
 
