@@ -12,8 +12,9 @@ const SET_UP: &str = "Set up the standby";
 const PLANNED: &str = "Cut over as planned";
 const GONE: &str = "Fail over when upstream is gone";
 const BACK: &str = "Fail back";
+const BY_HAND: &str = "Fail back by hand";
 /// The sections of `failover.md` that have blocks, and how many.
-const SECTIONS: [(&str, usize); 4] = [(SET_UP, 3), (PLANNED, 1), (GONE, 2), (BACK, 2)];
+const SECTIONS: [(&str, usize); 4] = [(SET_UP, 3), (PLANNED, 1), (GONE, 2), (BACK, 1)];
 
 /// Follows one whole section of `failover.md`, and returns the last output.
 #[track_caller]
@@ -74,7 +75,6 @@ fn cut_over_and_fail_back() {
     west.create_topic(&orders("returns"), 1);
     write(west, "returns", 0, 0..5);
     commit(west, 269);
-    reader.stop();
     follow(&mut reader, BACK);
     follow(&mut reader, PLANNED);
     reader.stop();
@@ -108,7 +108,9 @@ fn fail_over_and_fail_back() {
     let report = reader.shell("tidegate cutover --config tidegate.toml --source dr --force");
     assert!(report.contains("partition 1: upstream offsets 250 to 299"), "{report}");
     reader.stop();
-    follow(&mut reader, BACK);
+    let mut by_hand = Page::open("failback").split(BY_HAND).1;
+    reader.follow(&mut by_hand, BY_HAND, 2);
+    by_hand.assert_all_ran();
     follow(&mut reader, PLANNED);
     reader.stop();
     for (partition, end) in [(0, 255), (1, 300), (2, 250)] {
