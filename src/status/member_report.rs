@@ -103,15 +103,25 @@ pub(crate) fn combine(
             whole[name] = found.clone();
         }
     }
-    // Each owner syncs its own partitions, so the one with the oldest round speaks for all.
     let copying = parts.filter(|it| it.status["feeds"].get(0).is_some());
-    let offsets = copying.clone().filter_map(|it| it.status.get("consumer_offsets"));
-    if let Some(oldest) = offsets.min_by_key(|it| it["last_round"].as_str()) {
-        whole["consumer_offsets"] = oldest.clone();
+    let synced = copying.clone().filter_map(|it| it.status.get("consumer_offsets"));
+    if let Some(offsets) = offsets(&synced.collect::<Vec<_>>()) {
+        whole["consumer_offsets"] = offsets;
     }
     let reports: Vec<_> = copying.filter_map(|it| it.status.get("readiness")).collect();
     if !reports.is_empty() {
         whole["readiness"] = readiness(&reports, waiting.is_none());
+    }
+    Some(whole)
+}
+
+/// Each owner syncs its own partitions, so the oldest round and the worst of each count apply.
+fn offsets(rounds: &[&Value]) -> Option<Value> {
+    let mut whole = (*rounds.iter().min_by_key(|it| it["last_round"].as_str())?).clone();
+    let counts = |name: &'static str| rounds.iter().filter_map(move |it| it[name].as_u64());
+    whole["groups_synced"] = counts("groups_synced").min().into();
+    for name in ["groups_behind", "groups_active", "groups_ahead", "groups_failed"] {
+        whole[name] = counts(name).max().unwrap_or(0).into();
     }
     Some(whole)
 }
@@ -307,6 +317,14 @@ mod tests {
             [&all["reason"], &all["member"], &all["feeds"][0]["member"]],
             ["stalled", "b", "b"]
         );
+    }
+
+    #[test]
+    fn a_group_that_is_ahead_at_one_owner_is_not_synced() {
+        let round = |at, synced: u64| json!({"last_round": at, "groups_synced": synced, "groups_ahead": 1 - synced});
+        let whole = offsets(&[&round("1", 1), &round("2", 0)]).unwrap();
+        let seen = ["last_round", "groups_synced", "groups_ahead"].map(|it| whole[it].clone());
+        assert_eq!(seen, [json!("1"), json!(0), json!(1)]);
     }
 
     #[test]

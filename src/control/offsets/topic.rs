@@ -274,8 +274,10 @@ impl TopicSync {
             let kept = down.partition(*id).map_or(0, |row| row.messages_count);
             self.report.has_shorter_copy |= kept < copied.offsets_from(0).min(held);
             for Group { report, next, .. } in &mut self.read {
-                let unread = next.get(id).map(|next| copied.offsets_from(*next).min(held));
                 let is_group = matches!(report.consumer, Consumer::Group(_));
+                // A group that has begun will read its other partitions from their start.
+                let next = next.get(id).copied().or((is_group && !next.is_empty()).then_some(0));
+                let unread = next.map(|next| copied.offsets_from(next).min(held));
                 has_unread |= unread.map_or(is_group && held > 0, |it| it > 0);
                 report.unread_missing += unread.unwrap_or(0).saturating_sub(kept);
             }

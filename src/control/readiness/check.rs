@@ -175,8 +175,13 @@ impl Check<'_> {
         let mirrors = Mirrors { own: self.names, others: self.others, moving: self.moving };
         let places = Places::new(&mirrors, &up.catalog().await?, &down.catalog().await?);
         let mut local = Vec::new();
-        for (UserInfo { name, .. }, upstream, granted) in grants {
-            match &upstream {
+        for (UserInfo { name, .. }, original, granted) in grants {
+            match &original {
+                // Deactivating a user upstream stops its clients, which are about to move here.
+                Some(none) if upstream.get(name).is_some_and(|it| !it.is_active) => {
+                    let user = User { name, places: &places, upstream: none };
+                    user.compare(&granted, self.options.sync_permissions, report);
+                }
                 Some(upstream) => {
                     let user = User { name, places: &places, upstream };
                     self.user(down, (&user, granted), may_manage, report).await?;

@@ -98,6 +98,9 @@ impl User<'_> {
         if !less.names.is_empty() {
             seen.push(format!("lacks {} at the destination", list(&less.names, ", ")));
         }
+        if is_synced && !self.places.is_pure && allows(here, Right::Poll, (None, None)) {
+            seen.push("may poll every stream at the destination, not only the copies".into());
+        }
         if seen.is_empty() {
             return;
         }
@@ -149,53 +152,28 @@ impl User<'_> {
 
     /// The grants that give the user upstream's rights on the copies.
     ///
-    /// A global or stream-wide grant is added only where it reaches nothing but copies. Elsewhere
-    /// narrower grants take its place.
+    /// A global or stream-wide grant is added or removed only where it reaches nothing but copies.
+    /// Elsewhere narrower grants take its place, and one that exists stays.
     pub fn translate(&self, here: &Grants) -> Grants {
-        let (up, down) = (self.upstream.global_flags(), here.global_flags());
-        let is_pure = self.places.is_pure();
-        let mut wanted = Grants::global(std::array::from_fn(|at| up[at] && (is_pure || down[at])));
+        let global = if self.places.is_pure { self.upstream } else { here };
+        let mut wanted = Grants::global(global.global_flags());
         for (id, stream) in &self.places.streams {
-            if stream.all().any(|it| it.is_copy) {
-                self.translate_stream((*id, stream), here, &mut wanted);
-            } else if let Some(entry) = here.entries().iter().find(|it| it.stream_id == *id)
-                && !self.is_misnumbered(entry, stream)
-            {
-                // The stream is no copy, so the grant is the destination's own business.
-                wanted.push(entry.clone());
+            let entry = here.entries().iter().find(|it| it.stream_id == *id);
+            if entry.is_some_and(|entry| !self.is_misnumbered(entry, stream)) {
+                keep_beside_copies((*id, stream), here, &mut wanted);
             }
-        }
-        wanted.normalized()
-    }
-
-    fn translate_stream(
-        &self,
-        (id, stream): (u32, &StreamPlaces),
-        here: &Grants,
-        wanted: &mut Grants,
-    ) {
-        for place in stream.all() {
-            let is_covered = place.is_copy && (place.here.1.is_some() || stream.is_pure);
-            for &(right, _) in rights(place) {
-                let is_due = match is_covered {
-                    true => {
-                        self.upstream.names(right, place.upstream)
-                            || !allows(wanted, right, place.here)
+            let is_covered = |it: &&Place| it.is_copy && (it.here.1.is_some() || stream.is_pure);
+            for place in stream.all().filter(is_covered) {
+                for &(right, _) in rights(place) {
+                    let is_due = self.upstream.names(right, place.upstream)
+                        || !allows(&wanted, right, place.here);
+                    if is_due && allows(self.upstream, right, place.upstream) {
+                        wanted.grant(right, *id, place.here.1);
                     }
-                    false => here.names(right, place.here),
-                };
-                if is_due && allows(self.upstream, right, place.upstream) {
-                    wanted.grant(right, id, place.here.1);
                 }
             }
         }
-        let is_others = |topic: &&u32| stream.topics.iter().all(|it| it.here.1 != Some(**topic));
-        if stream.topics.len() < stream.topic_ids.len() {
-            for topic in stream.topic_ids.iter().filter(is_others).map(|it| Some(*it)) {
-                let kept = TOPIC_RIGHTS.iter().filter(|it| here.names(it.0, (Some(id), topic)));
-                kept.for_each(|(right, _)| wanted.grant(*right, id, topic));
-            }
-        }
+        wanted.normalized()
     }
 
     /// Whether a grant was taken from upstream with its number, and reaches something else here.
@@ -204,5 +182,16 @@ impl User<'_> {
         alone.push(entry.clone());
         let exceeds = |place| rights(place).iter().any(|it| self.exceeds(&alone, it.0, place));
         self.upstream.entries().contains(entry) && stream.all().any(exceeds)
+    }
+}
+
+/// Keeps the grants in a stream that reach anything but copies. They are the destination's own.
+fn keep_beside_copies((id, stream): (u32, &StreamPlaces), here: &Grants, wanted: &mut Grants) {
+    let is_copy = |topic| stream.topics.iter().any(|it| it.is_copy && it.here.1 == Some(topic));
+    let topics = stream.topic_ids.iter().filter(|it| !is_copy(**it));
+    let topics = topics.map(|it| (Some(*it), &TOPIC_RIGHTS[..]));
+    for (topic, rights) in topics.chain((!stream.is_pure).then_some((None, &STREAM_RIGHTS[..]))) {
+        let kept = rights.iter().filter(|it| here.names(it.0, (Some(id), topic)));
+        kept.for_each(|(right, _)| wanted.grant(*right, id, topic));
     }
 }

@@ -48,6 +48,8 @@ pub(super) struct Places {
     pub streams: BTreeMap<u32, StreamPlaces>,
     /// The copies that are not created yet.
     pub pending: Vec<Place>,
+    /// A global grant reaches nothing but copies, and no other mirror will change that.
+    pub is_pure: bool,
 }
 
 /// The mirror, and the others that write to its destination.
@@ -103,7 +105,8 @@ impl Places {
                 is_copy,
                 is_moving: false,
             });
-            let is_pure = is_copy && place.is_some() && copies().count() == topics.len();
+            let is_pure =
+                is_copy && !is_shared && place.is_some() && copies().count() == topics.len();
             let topic_ids = topics.values().copied().collect();
             streams.insert(*id, StreamPlaces { stream: place, topics: places, topic_ids, is_pure });
         }
@@ -114,15 +117,11 @@ impl Places {
             is_copy: true,
             is_moving,
         });
-        Places { streams, pending: pending.collect() }
+        let is_pure = mirrors.others.is_empty() && streams.values().all(|it| it.is_pure);
+        Places { streams, pending: pending.collect(), is_pure }
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Place> {
         self.streams.values().flat_map(StreamPlaces::all).chain(&self.pending)
-    }
-
-    /// Whether a global grant reaches nothing but copies.
-    pub fn is_pure(&self) -> bool {
-        self.streams.values().all(|it| it.is_pure)
     }
 }

@@ -119,6 +119,32 @@ fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
 }
 
 #[test]
+fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
+    let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
+    let (in_stream, none) = (grants(&[(Right::Poll, 0, None)]), grants(&[]));
+    let moved = pattern("*", "").without(&[TopicName::new("a", "x")]);
+    for (own, down, here) in [
+        (&pattern("a", ""), "a/x a/y other/t", &everywhere),
+        (&pattern("a", ""), "a/x a/y a/own", &in_stream),
+        (&moved, "a/x a/y", &everywhere),
+        (&moved, "a/x a/y", &in_stream),
+    ] {
+        let places = &places(own, &[], ["a/x a/y", down]);
+        let user = User { name: "app", places, upstream: &none };
+        assert_eq!(user.translate(here), *here, "{down}");
+        assert_eq!(compare(&user, here).obstacles.len(), 1, "{down}");
+    }
+}
+
+#[test]
+fn no_global_grant_is_given_before_another_mirror_has_copied() {
+    let places = &places(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "e.a/t"]);
+    let upstream = &Grants::global(std::array::from_fn(|at| at == 8));
+    let wanted = User { name: "app", places, upstream }.translate(&grants(&[]));
+    assert_eq!(wanted, grants(&[(Right::Poll, 0, None)]));
+}
+
+#[test]
 fn the_grants_on_another_mirrors_copies_and_on_local_streams_stay() {
     let places = &places(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "n.a/t own/t e.a/t"]);
     let user = User { name: "app", places, upstream: &grants(&[(Right::Poll, 0, None)]) };
@@ -150,13 +176,16 @@ fn a_translation_gives_upstreams_rights_on_each_copy_and_no_new_right_elsewhere(
         let places = &places(&pattern(["*", "a"][rng.usize(..2)], ""), &[], [&up, &down]);
         let user = User { name: "app", places, upstream: &upstream };
         let wanted = user.translate(&here);
-        assert_eq!(user.translate(&wanted), wanted, "seed {seed}");
+        // A grant that was kept can happen to equal an upstream one with its number.
+        let is_repeated = wanted.entries().iter().any(|it| upstream.entries().contains(it));
+        assert!(user.translate(&wanted) == wanted || is_repeated, "seed {seed}");
         for place in places.streams.values().flat_map(|it| &it.topics) {
             for right in [ManageTopic, ReadTopic, Poll, Send] {
                 let [before, now] =
                     [&here, &wanted].map(|it| it.allows(right, place.here.0, place.here.1));
                 let there = upstream.allows(right, place.upstream.0, place.upstream.1);
-                let is_right = if place.is_copy { now == there } else { before || !now };
+                let is_kept = before && now && !places.is_pure;
+                let is_right = if place.is_copy { now == there || is_kept } else { before || !now };
                 assert!(is_right, "seed {seed}: {right:?} on {place:?}");
             }
         }

@@ -112,6 +112,17 @@ fn more_partitions_and_missing_messages_are_obstacles_for_a_group_that_lags() {
 }
 
 #[test]
+fn a_group_misses_the_messages_of_a_partition_in_which_it_has_no_offset_yet() {
+    let mut rig = Rig::new(&Pair::start(), 2, 20);
+    rig.config = rig.config.clone().source("initial_offset", 10);
+    rig.mirror().stop();
+    let [mut up, _] = sessions(&rig);
+    up.commit(&rig.topic, "g", 0, 19);
+    let report = rig.json(&CUTOVER, 1);
+    assert_eq!(kinds(&report["obstacles"]), ["unread_missing"], "{report}");
+}
+
+#[test]
 fn permissions_are_compared_by_name_and_synced_on_request() {
     let Some(both) = Loopbacks::start("permissions by name") else { return };
     both.pair.down.create_topic(&TopicName::new("local", "t"), 1);
