@@ -169,6 +169,11 @@ reasons! {
     /// `max_bytes_per_second` delays the polls of a feed that has a backlog.
     THROTTLED = Running "throttled",
         "nothing is lost; to copy faster, raise max_bytes_per_second in [sources.<source>]";
+    /// A balanced copy's destination shows no message, and that alone proves no loss.
+    DESTINATION_EMPTY = Running "destination_empty",
+        "nothing is wrong if retention removed them, or if the configured node lags; if the topic \
+         was emptied, copy it again with `tidegate state reset --config <config> --source <source> \
+         --topic <topic> --yes`, then `tidegate run --config <config>`";
     /// A bad message cannot be written to the dead-letter topic.
     DEAD_LETTER_UNAVAILABLE = Degraded "dead_letter_unavailable",
         "create the dead-letter topic or remove the cause that the detail names; nothing is \

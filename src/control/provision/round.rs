@@ -302,7 +302,8 @@ impl Rounds {
                     info.partitions.iter().filter(|it| it.end() == 0).map(|it| it.id).collect()
                 }
             };
-            let event = |id| ((topic.index, id), MirrorEvent::DestinationEmpty);
+            let event =
+                |id| ((topic.index, id), MirrorEvent::DestinationEmpty(info.partitions_count));
             self.events.extend(empty.into_iter().map(event));
             // Nor would it notice what a former owner has appended late.
             let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);

@@ -8,6 +8,8 @@
 //! requests and applies the policies, [`partition`] interprets polls, and this file turns pages
 //! into batches and keeps their [`position`].
 
+mod advice;
+mod follow;
 pub(crate) mod io;
 mod partition;
 mod position;
@@ -124,6 +126,7 @@ impl RoutedMirror {
     }
 
     fn send(&mut self, cx: &mut SourceCtx<'_>, step: Step) {
+        self.upstream.handle_sending(step, cx.now.mono);
         let request = self.upstream.request(step, &self.position);
         cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
         (self.stage, self.has_session) = (Stage::Requested(step, cx.now.mono), true);

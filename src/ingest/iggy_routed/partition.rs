@@ -2,6 +2,7 @@
 //!
 //! A poll begins one message early. That message must equal the last one read, which proves the
 //! history. A large message is compared in a poll of its own, and only when there is doubt.
+//! A cursor that was placed without a message first reads the one before it, for the same purpose.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
 //! retention from a hole, and both from the loss of messages that were read.
@@ -47,6 +48,8 @@ pub(super) enum Outcome {
     CaughtUp,
     /// The next poll follows at once.
     Again,
+    /// The same cursor, with the message before it.
+    Anchored(Cursor),
     /// The log ends before the cursor, which a starting or lagging server may show too.
     Short,
     /// The first message of a copy from the earliest one has this offset, or will have.
@@ -72,6 +75,8 @@ pub(super) struct Partition {
     /// Since when the log has been too short.
     pub short_since: Option<Millis>,
     proof: Proof,
+    /// The message before a cursor that has none was polled.
+    has_tried_anchor: bool,
     jump: Option<Jump>,
     /// An end that the log reports although it has no message from the cursor to it.
     vanished_end: Option<u64>,
@@ -91,6 +96,7 @@ impl Partition {
         let count = self.count.unwrap_or(FIRST_COUNT);
         match self.overlaps(cursor) {
             _ if self.jump.is_some() => (PollFrom::First, 1),
+            _ if self.needs_anchor(cursor) => (PollFrom::Offset(cursor.next - 1), 1),
             false => (PollFrom::Offset(cursor.next), count),
             true if cursor.has_large_message() => (PollFrom::Offset(cursor.next - 1), 1),
             true => (PollFrom::Offset(cursor.next - 1), count + 1),
@@ -102,8 +108,20 @@ impl Partition {
         usual.max(self.large).min(MAX_INPUT)
     }
 
+    /// Has the next poll compare a large message too.
+    pub fn doubt(&mut self) {
+        if self.proof == Proof::Assumed {
+            self.proof = Proof::Due;
+        }
+    }
+
     /// The next poll asks for one new message. Returns false if the last one did.
     pub fn narrow(&mut self, cursor: Cursor) -> bool {
+        if self.needs_anchor(cursor) {
+            // A message that is not to be copied must not stop the source.
+            self.has_tried_anchor = true;
+            return true;
+        }
         self.poll(cursor).1 > 1 && self.count.replace(1) != Some(1)
     }
 
@@ -129,6 +147,12 @@ impl Partition {
         let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
         if let Some(jump) = self.jump.take() {
             return self.explain(cursor, jump, (first, end), has_retention);
+        }
+        if self.needs_anchor(cursor) {
+            self.has_tried_anchor = true;
+            let seen = records.iter().flat_map(Record::messages).next();
+            let anchored = seen.as_ref().map(Cursor::after).filter(|it| it.next == cursor.next);
+            return anchored.map_or(Outcome::Again, Outcome::Anchored);
         }
         self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
         let end = if self.vanished_end.is_some() { cursor.next } else { end };
@@ -170,6 +194,11 @@ impl Partition {
             let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
             self.count = Some(grown.min(fits).clamp(1, MAX_COUNT));
         }
+    }
+
+    fn needs_anchor(&self, cursor: Cursor) -> bool {
+        let is_unproven = cursor.basis == Basis::Reached && cursor.next > 0;
+        is_unproven && !self.has_tried_anchor && self.jump.is_none()
     }
 
     fn overlaps(&self, cursor: Cursor) -> bool {

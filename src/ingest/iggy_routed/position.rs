@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::TopicName;
-use crate::config::{ROUTED_MIRROR, RoutedMirrorPlan};
-use crate::iggy_wire::MessageView;
+use crate::config::{InitialOffset, ROUTED_MIRROR, RoutedMirrorPlan};
+use crate::iggy_wire::{MessageView, TopicInfo};
 use crate::ingest::history::fingerprint;
 use crate::ingest::source::CheckpointFormat;
 use crate::statefile::routed::Checkpoint;
@@ -72,6 +72,22 @@ pub(super) struct TopicPosition {
     /// Microseconds since the Unix epoch; `None` until the topic has been seen.
     pub created_at: Option<u64>,
     pub partitions: BTreeMap<u32, Cursor>,
+}
+
+impl TopicPosition {
+    /// Applies `initial_offset`. What appears later begins at its first message.
+    pub fn start(&mut self, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
+        (self.is_started, self.created_at) = (true, info.map(|info| info.created_at));
+        for row in info.iter().flat_map(|info| &info.partitions) {
+            self.partitions.entry(row.id).or_insert(match plan.initial_offset {
+                InitialOffset::Earliest => {
+                    Cursor { next: 0, basis: plan.start_time.map_or(Basis::Earliest, Basis::Since) }
+                }
+                InitialOffset::Latest => Cursor::reached(row.end()),
+                InitialOffset::At(next) => Cursor { next, basis: Basis::Configured },
+            });
+        }
+    }
 }
 
 /// Topics that are no longer configured stay, so that they continue if they are listed again.

@@ -252,7 +252,9 @@ fn latest_is_saved_before_the_first_poll_and_new_partitions_start_at_their_first
     rig.write(0, 1, 10);
     rig.write(1, 1, 10);
     rig.crash();
-    assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[4, 5][..]));
+    assert_eq!(rig.settle(), None);
+    rig.delivered.sort_unstable();
+    assert_eq!(rig.delivered, [4, 5]);
 }
 
 #[test]
@@ -295,6 +297,45 @@ fn another_history_stops_the_source_or_is_copied_from_its_first_message() {
         assert_eq!(rig.settle(), (policy == "fail").then_some("history_changed"));
         let now = rig.logs[0].messages.iter().map(|it| it.1).filter(|_| policy == "restart");
         assert_eq!(rig.delivered[3..], now.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_start_at_the_end_and_a_large_message_are_compared_after_a_stall() {
+    for (keys, size) in [("initial_offset = 'latest'", 10), ("", 20_000)] {
+        let mut rig = Rig::new(keys, 1);
+        rig.write(0, 3, size);
+        rig.settle();
+        while rig.asked.is_some() {
+            rig.step().unwrap();
+        }
+        rig.logs[0] = Log::default();
+        rig.write(0, 9, 10);
+        rig.now.0 += 60_000;
+        assert_eq!(rig.settle(), Some("history_changed"), "{keys}");
+    }
+}
+
+#[test]
+fn the_position_follows_to_a_copy_with_any_offsets_and_to_nothing_else() {
+    for (shift, size, has_last) in
+        [(0, 10, true), (70, 10, true), (7, 2 << 20, true), (0, 9, false)]
+    {
+        let mut rig = Rig::new("", 3);
+        rig.write(0, 40, 10);
+        rig.write(1, 2, size);
+        rig.settle();
+        rig.logs[1].messages.truncate(1 + usize::from(has_last));
+        for log in &mut rig.logs {
+            log.messages.iter_mut().for_each(|message| message.0 += shift);
+            log.end += shift;
+        }
+        (0..3).for_each(|partition| rig.write(partition, 1, 10));
+        rig.created_at = 2;
+        rig.restart();
+        assert_eq!(rig.settle(), (!has_last).then_some("history_changed"));
+        rig.delivered.sort_unstable();
+        assert_eq!(rig.delivered, (1..=if has_last { 45 } else { 42 }).collect::<Vec<_>>());
     }
 }
 

@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::advice::{BAD_RECORD, HISTORY_LOST, MISSING_UPSTREAM, UPSTREAM_BEHIND, refusal};
+use super::follow::{Follow, Progress};
 use super::io::{LinkAnswer, LinkRequest};
 use super::partition::{Outcome, Partition};
 use super::position::{Basis, Cursor, Position, TopicPosition};
@@ -11,8 +13,8 @@ use crate::batch::TopicName;
 use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
 };
-use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::{Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
+use crate::iggy_wire::{Polled, Record, Reply, Request, TopicInfo, Verify};
+use crate::ingest::iggy::STALL;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::reason::{self, Reason};
@@ -23,31 +25,6 @@ const USUAL_REPLY: u64 = 1 << 20;
 /// The partitions of one source, whose checkpoint must fit a state file.
 const MAX_PARTITIONS: usize = 16_384;
 
-// The mirror's advice for these reasons names commands that work on its own state only.
-const HISTORY_LOST: Reason = Reason {
-    advice: "the upstream topic was purged or lost messages in a crash; to copy all that the \
-             partition has now, set `on_history_changed = \"restart\"` in [sources.<source>] and \
-             restart the daemon with `tidegate run --config <config>`",
-    ..reason::HISTORY_LOST
-};
-const UPSTREAM_BEHIND: Reason = Reason {
-    advice: "wait if the upstream node lags, or name one that does not first in addresses; or if \
-             the topic was purged, start all topics over with `tidegate state reset --config \
-             <config> --source <source> --yes`, then `tidegate run --config <config>`",
-    ..reason::UPSTREAM_BEHIND
-};
-const MISSING_UPSTREAM: Reason = Reason {
-    advice: "create the upstream topic, then <restart>; or set `on_missing_upstream = \"wait\"` \
-             in [sources.<source>] and restart the daemon with `tidegate run --config <config>`",
-    ..reason::MISSING_UPSTREAM
-};
-const BAD_RECORD: Reason = Reason {
-    advice: "remove the message upstream and <restart>; or if only its checksum is wrong, set \
-             `verify_checksums = false` in [sources.<source>] and restart the daemon with \
-             `tidegate run --config <config>`",
-    ..reason::BAD_RECORD
-};
-
 /// A request. A topic goes by its index in the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -56,6 +33,8 @@ pub(super) enum Step {
     CreateStream(usize),
     CreateTopic(usize),
     Poll(usize, u32),
+    /// A poll that looks for the position in another topic of the same name.
+    Follow(usize),
 }
 
 /// The messages of one reply that are not appended yet.
@@ -88,6 +67,11 @@ struct Topic {
     /// Why it is not, once it was looked up.
     absence: Option<String>,
     has_retention: bool,
+    is_looked_up: bool,
+    /// The search that is due at `lookup_at` in place of the lookup.
+    follow: Option<Follow>,
+    /// The creation time of a topic that lacks the last message read, and that partition.
+    no_copy: Option<(u64, u32)>,
 }
 
 /// What the current session knows. Each start of the source begins with a new one.
@@ -97,13 +81,15 @@ pub(super) struct Upstream {
     /// Whether the cluster has several nodes, so that the one that answers may lag.
     may_lag: Option<bool>,
     polls: u64,
+    /// A position was found in another topic, so upstream is a copy of the one that was read.
+    has_followed: bool,
 }
 
 impl Upstream {
     pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut Position) -> Upstream {
         let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
         let topics = places.map(|place| Topic { place, ..Topic::default() }).collect();
-        Upstream { plan, topics, may_lag: None, polls: 0 }
+        Upstream { plan, topics, may_lag: None, polls: 0, has_followed: false }
     }
 
     pub fn place(&self, topic: usize) -> usize {
@@ -119,7 +105,8 @@ impl Upstream {
         for (index, topic) in self.topics.iter().enumerate() {
             let polls =
                 (0..).zip(&topic.partitions).map(|(id, it)| (it.due, Step::Poll(index, id)));
-            let lookup = topic.creation.unwrap_or(Step::Lookup(index));
+            let follow = topic.follow.as_ref().map(|_| Step::Follow(index));
+            let lookup = follow.or(topic.creation).unwrap_or(Step::Lookup(index));
             for step in [((topic.lookup_at, 0), lookup)].into_iter().chain(polls) {
                 next = if step.0 < next.0 { step } else { next };
             }
@@ -129,8 +116,23 @@ impl Upstream {
 
     /// The limit on the reply, in bytes.
     pub fn limit(&self, step: Step) -> u64 {
-        let Step::Poll(topic, id) = step else { return USUAL_REPLY };
-        self.topics[topic].partitions[id as usize].limit(USUAL_REPLY)
+        match step {
+            Step::Poll(topic, id) => self.topics[topic].partitions[id as usize].limit(USUAL_REPLY),
+            Step::Follow(topic) => {
+                self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, |it| it.limit(USUAL_REPLY))
+            }
+            _ => USUAL_REPLY,
+        }
+    }
+
+    /// The request is about to be sent. Anything can have happened upstream during a stall.
+    pub fn handle_sending(&mut self, step: Step, now: Millis) {
+        let Step::Poll(topic, id) = step else { return };
+        let longest = self.plan.poll_interval + STALL;
+        let partition = self.partition(topic, id);
+        if partition.end.is_some_and(|(_, asked_at)| now.since(asked_at) > longest) {
+            partition.doubt();
+        }
     }
 
     pub fn request(&self, step: Step, position: &Position) -> LinkRequest {
@@ -138,6 +140,7 @@ impl Upstream {
         let (Step::Lookup(index)
         | Step::CreateStream(index)
         | Step::CreateTopic(index)
+        | Step::Follow(index)
         | Step::Poll(index, _)) = step
         else {
             return ask(Request::ClusterMetadata);
@@ -150,7 +153,14 @@ impl Upstream {
                 let options = Vec::new();
                 return ask(Request::CreateTopic { stream, topic, partitions: 1, options });
             }
-            Step::Roster | Step::Lookup(_) => return ask(Request::Topic { stream, topic }),
+            Step::Roster | Step::Lookup(_) | Step::Follow(_) => {
+                return ask(match self.topics[index].follow.as_ref().and_then(Follow::poll) {
+                    Some((partition, from, count)) => {
+                        Request::Poll { stream, topic, partition, from, count }
+                    }
+                    None => Request::Topic { stream, topic },
+                });
+            }
         };
         let cursor = position.cursor(self.place(index), partition);
         if let Basis::Since(time) = cursor.basis {
@@ -202,6 +212,7 @@ impl Upstream {
             (_, LinkAnswer::Failed(reason, detail)) => {
                 return Err(SourceError::Retry(reason, detail));
             }
+            (Step::Follow(topic), it) => return self.handle_followed(cx, position, topic, it),
             (Step::Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
                 self.may_lag = Some(nodes.len() > 1);
             }
@@ -258,6 +269,88 @@ impl Upstream {
         Ok(Effect::None)
     }
 
+    /// Searches for the position if `info` shows another topic than the one that was read. Returns
+    /// `None` if it does not, or if nothing shows that topic to be a copy.
+    fn follow(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        index: usize,
+        info: &TopicInfo,
+    ) -> Option<Effect> {
+        let is_other = saved.created_at.is_some_and(|known| known != info.created_at);
+        let has_failed = self.topics[index].no_copy.is_some_and(|(at, _)| at == info.created_at);
+        if !is_other || has_failed {
+            return None;
+        }
+        let (follow, now) = (Follow::new(saved, info.created_at), cx.now.mono);
+        let is_open = |topic: &Topic| topic.follow.is_some() || !topic.is_looked_up;
+        // Without a message to look for, the source's other topics decide.
+        let (follow, due) = match follow.poll() {
+            Some(_) => (Some(follow), now),
+            None if self.has_followed => return Some(self.carry_over(cx, saved, index, follow)),
+            None if self.topics.iter().any(is_open) => (None, now + self.plan.retry_interval),
+            None => return None,
+        };
+        let why = format!(
+            "upstream topic {} is not the one that was read; the position is searched for there",
+            self.name(index)
+        );
+        let topic = &mut self.topics[index];
+        (topic.follow, topic.lookup_at, topic.absence) = (follow, due, Some(why));
+        topic.partitions.clear();
+        Some(Effect::None)
+    }
+
+    fn handle_followed(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        position: &mut Position,
+        index: usize,
+        answer: LinkAnswer,
+    ) -> Result<Effect, SourceError> {
+        let topic = &mut self.topics[index];
+        topic.lookup_at = cx.now.mono;
+        let Some(mut follow) = topic.follow.take() else { return Ok(Effect::None) };
+        let progress = match answer {
+            LinkAnswer::Reply(Reply::Polled(polled)) => follow.handle_reply(&polled, USUAL_REPLY),
+            LinkAnswer::TooLarge(size) => follow.handle_too_large(size.into()),
+            LinkAnswer::Refused(error) if !error.is_not_found() => {
+                return Err(refusal(self.name(index), error));
+            }
+            _ => Progress::Missing(follow.poll().map_or(0, |(partition, ..)| partition)),
+        };
+        match progress {
+            Progress::Searching => topic.follow = Some(follow),
+            Progress::Missing(partition) => topic.no_copy = Some((follow.created_at, partition)),
+            Progress::Found => {
+                let saved = &mut position.topics[topic.place];
+                return Ok(self.carry_over(cx, saved, index, follow));
+            }
+        }
+        Ok(Effect::None)
+    }
+
+    /// Continues in the topic that was searched, after another lookup.
+    fn carry_over(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        saved: &mut TopicPosition,
+        index: usize,
+        Follow { created_at, found, .. }: Follow,
+    ) -> Effect {
+        cx.warn(format!(
+            "{} is now the topic created at {}; it is read from after the last message that was \
+             read before",
+            self.name(index),
+            UnixMicros(created_at)
+        ));
+        (saved.created_at, saved.partitions, self.has_followed) = (Some(created_at), found, true);
+        self.topics[index].partitions.clear();
+        self.topics[index].lookup_at = cx.now.mono;
+        Effect::Moved
+    }
+
     fn handle_lookup(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -267,7 +360,11 @@ impl Upstream {
     ) -> Result<Effect, SourceError> {
         let (name, place) = (self.name(index).clone(), self.place(index));
         self.topics[index].lookup_at = cx.now.mono + self.plan.discovery_interval;
+        self.topics[index].is_looked_up = true;
         let saved = &mut position.topics[place];
+        if let Some(effect) = info.and_then(|info| self.follow(cx, saved, index, info)) {
+            return Ok(effect);
+        }
         let is_older = |info: &TopicInfo| Some(info.created_at) < saved.created_at;
         let absence = match info {
             None if self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
@@ -290,7 +387,7 @@ impl Upstream {
         }
         let mut effect = Effect::None;
         if !saved.is_started {
-            start(saved, &self.plan, info);
+            saved.start(&self.plan, info);
             effect = Effect::Started(place);
         }
         let Some(info) = info.filter(|_| absence.is_none()) else {
@@ -299,9 +396,7 @@ impl Upstream {
         };
         if saved.created_at != Some(info.created_at) {
             if let Some(known) = saved.created_at {
-                let (seen, known) = (UnixMicros(info.created_at), UnixMicros(known));
-                let detail =
-                    format!("{name} was created at {seen}, the one that was read at {known}");
+                let detail = self.describe_other(index, info.created_at, known);
                 self.allow_restart(cx, reason::HISTORY_CHANGED, detail)?;
                 saved.partitions.clear();
                 self.topics[index].partitions.clear();
@@ -379,6 +474,7 @@ impl Upstream {
         let next = cursor.next;
         let lost = match outcome {
             Outcome::Records(_) | Outcome::CaughtUp | Outcome::Again => return Ok(None),
+            Outcome::Anchored(cursor) => return Ok(Some(cursor)),
             Outcome::Begins(offset) => return Ok(Some(Cursor::reached(offset))),
             Outcome::Hole(offset) => {
                 cx.warn(self.about(topic, id, &describe_hole(next, offset)));
@@ -472,22 +568,17 @@ impl Upstream {
         &self.plan.topics[topic].upstream
     }
 
+    fn describe_other(&self, topic: usize, seen: u64, known: u64) -> String {
+        let lacks = self.topics[topic].no_copy.map(|(_, id)| {
+            format!("; partition {id} does not hold the last message that was read")
+        });
+        let (name, seen, known) = (self.name(topic), UnixMicros(seen), UnixMicros(known));
+        let lacks = lacks.unwrap_or_default();
+        format!("{name} was created at {seen}, the one that was read at {known}{lacks}")
+    }
+
     fn about(&self, topic: usize, id: u32, what: &str) -> String {
         format!("{} partition {id}: {what}", self.name(topic))
-    }
-}
-
-/// Applies `initial_offset`. Partitions and topics that appear later begin at their first message.
-fn start(saved: &mut TopicPosition, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
-    (saved.is_started, saved.created_at) = (true, info.map(|info| info.created_at));
-    for row in info.iter().flat_map(|info| &info.partitions) {
-        saved.partitions.entry(row.id).or_insert(match plan.initial_offset {
-            InitialOffset::Earliest => {
-                Cursor { next: 0, basis: plan.start_time.map_or(Basis::Earliest, Basis::Since) }
-            }
-            InitialOffset::Latest => Cursor::reached(row.end()),
-            InitialOffset::At(next) => Cursor { next, basis: Basis::Configured },
-        });
     }
 }
 
@@ -499,13 +590,4 @@ pub(super) fn describe_hole(from: u64, to: u64) -> String {
 fn report(cx: &mut SourceCtx<'_>, text: String) {
     cx.warn(text.clone());
     cx.request(Action::CountError(text));
-}
-
-fn refusal(name: &TopicName, error: ServerError) -> SourceError {
-    if !error.is_unauthorized() {
-        return SourceError::Retry(reason::WAITING_UPSTREAM, format!("reading {name}: {error}"));
-    }
-    let [read, poll] =
-        [Right::ReadTopic, Right::Poll].map(|it| it.grant(&name.stream, &name.topic));
-    SourceError::Retry(reason::UNAUTHORIZED, format!("reading {name} needs {read}, and {poll}"))
 }

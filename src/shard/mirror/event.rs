@@ -10,8 +10,9 @@ pub(crate) enum MirrorEvent {
     Recalled { start: Option<Start>, stop: Option<(Doubt, String)> },
     /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
     Echo(String),
-    /// A lookup has shown the feed's destination with neither messages nor offsets.
-    DestinationEmpty,
+    /// A lookup has shown the feed's destination with neither messages nor offsets. The topic has
+    /// this many partitions.
+    DestinationEmpty(u32),
     /// A lookup has shown this end of the destination, which a former owner may have moved.
     DestinationEnd(u64),
     /// Whether the topic is a discovered one that upstream has deleted. This changes only status.

@@ -10,7 +10,7 @@
 
 use super::bottleneck::Awaited;
 use super::event::MirrorEvent;
-use super::findings::{self, Findings};
+use super::findings::Findings;
 use super::parts::{Flow, Parts, RECHECK_AFTER, Transition, hold};
 use super::poll::Poller;
 use super::resume::Resume;
@@ -368,7 +368,7 @@ impl Feed {
         }
         match (purpose, reply) {
             (Purpose::Tail, reply) if parts.buffers.is_probing() => {
-                findings::handle_probe(parts, ctx, &reply)
+                self.findings.handle_probe(parts, ctx, &reply)
             }
             (Purpose::Send, reply) if parts.bad.has_verdict() => {
                 bad_record::handle_reply(parts, ctx, reply)
@@ -464,7 +464,7 @@ impl Feed {
                 self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
             }
             MirrorEvent::Echo(detail) => self.findings.echo = Some(detail),
-            MirrorEvent::DestinationEmpty => self.findings.is_empty = true,
+            MirrorEvent::DestinationEmpty(partitions) => self.findings.empty = Some(partitions),
             MirrorEvent::DestinationEnd(end) => self.findings.end = Some(end),
             MirrorEvent::UpstreamDeleted(is_deleted) => self.parts.history.is_deleted = is_deleted,
             MirrorEvent::Hold(hold) => self.hold = hold,
@@ -561,6 +561,7 @@ impl Feed {
         let own = own.or_note(reason::THROTTLED, || {
             is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
         });
+        let own = own.or_note(reason::DESTINATION_EMPTY, || self.findings.note(&self.parts, now));
         FeedSnapshot {
             id: self.parts.id,
             source: plan.key.clone(),

@@ -36,6 +36,8 @@ pub(super) struct History {
     pub reset: Option<Reset>,
     /// Where the copy begins, until the feed has a position.
     pub start: Option<Start>,
+    /// The message before that start was polled.
+    pub has_tried_anchor: bool,
     /// The topic's identity was checked on the current connection.
     pub is_verified: bool,
     /// See [`super::event::MirrorEvent::UpstreamDeleted`].
@@ -60,6 +62,7 @@ impl History {
             conn,
             reset: None,
             start: None,
+            has_tried_anchor: false,
             is_verified: false,
             is_deleted: false,
             created_at: spec.upstream_created_at,

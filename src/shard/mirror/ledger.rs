@@ -212,6 +212,11 @@ impl Ledger {
         forget_sole_message(&mut self.entry, end);
     }
 
+    /// Records the message before a start, which is not copied.
+    pub fn anchor(&mut self, before: Option<LastMessage>) {
+        self.entry.last = before;
+    }
+
     /// Starts the copy again from upstream offset `start`, to offset `end` of the destination topic
     /// with this creation time. Records what that leaves out of the uncopied messages, and the
     /// `strays` among them that a purged destination holds already.

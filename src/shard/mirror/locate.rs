@@ -7,15 +7,20 @@
 //! A start that was fixed when upstream was first seen takes precedence. If retention has passed it
 //! since, the first poll finds a gap there. If a purge has restarted the offsets since, every
 //! message came after the start, and the copy begins at 0.
+//!
+//! The message before a start at `latest` is read too. It is saved as the *anchor*, by which later
+//! polls prove the history although nothing was copied yet.
 
+use super::compare::COMPARE_BYTES;
 use super::event::Start;
 use super::history::Reset;
 use super::parts::{Flow, Parts, describe_offset, fail, hold, records_of};
 use crate::config::{InitialOffset, OnNonemptyDestination};
-use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::end_of_empty_reply;
+use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
+use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::statefile::LastMessage;
 use crate::status::reason;
 
 /// How much younger than a start the oldest message must be to show a purge. The two times come
@@ -30,7 +35,12 @@ pub(super) struct StartSearch {
     candidate: Option<u64>,
     /// A fixed `latest` start and the end of the log, while the oldest message is polled.
     checking: Option<(Start, u64)>,
+    /// The start, while its anchor is polled.
+    anchoring: Option<u64>,
 }
+
+/// The upstream offset at which a copy starts, and the message before it if that is known.
+pub(super) type Located = (u64, Option<LastMessage>);
 
 impl StartSearch {
     /// `is_same_topic`: the destination is the topic of the feed's position. What it holds then
@@ -57,7 +67,7 @@ impl StartSearch {
             InitialOffset::At(offset) => PollFrom::Offset(offset),
         };
         parts.poll(ctx, Purpose::Locate, from, 1);
-        Ok(StartSearch { end, candidate: None, checking: None })
+        Ok(StartSearch { end, candidate: None, checking: None, anchoring: None })
     }
 
     /// Returns the start once it is certain.
@@ -66,19 +76,44 @@ impl StartSearch {
         parts: &mut Parts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
+    ) -> Flow<Option<Located>> {
+        let located = match self.anchoring {
+            Some(start) => (start, anchor(polled, start)),
+            None => {
+                let Some(start) = self.settle(parts, ctx, polled)? else { return Ok(None) };
+                // One attempt only: a message that is not to be copied must not hold the feed.
+                if start > 0
+                    && initial_offset(parts) == InitialOffset::Latest
+                    && !std::mem::replace(&mut parts.history.has_tried_anchor, true)
+                {
+                    self.anchoring = Some(start);
+                    parts.poll(ctx, Purpose::Locate, PollFrom::Offset(start - 1), 1);
+                    return Ok(None);
+                }
+                (start, None)
+            }
+        };
+        parts.history.start = None;
+        Ok(Some(located))
+    }
+
+    /// Decides between the start that was fixed and the one that is found now.
+    fn settle(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
     ) -> Flow<Option<u64>> {
         if let Some((fixed, log_end)) = self.checking {
-            let start = check_fixed(parts, ctx, polled, fixed, log_end)?;
-            parts.history.start = None;
-            return Ok(Some(start));
+            return check_fixed(parts, ctx, polled, fixed, log_end).map(Some);
         }
         let Some(found) = self.find(parts, ctx, polled)? else { return Ok(None) };
         let is_latest = initial_offset(parts) == InitialOffset::Latest;
-        let fixed = parts.history.start.take();
+        let fixed = parts.history.start;
         Ok(Some(match fixed.filter(|it| it.created_at == parts.history.created_at()) {
             Some(fixed) if fixed.is_imported && fixed.offset > 0 => fixed.offset,
             Some(fixed) if is_latest && fixed.offset > 0 => {
-                (parts.history.start, self.checking) = (Some(fixed), Some((fixed, found)));
+                self.checking = Some((fixed, found));
                 parts.poll(ctx, Purpose::Locate, PollFrom::First, 1);
                 return Ok(None);
             }
@@ -116,6 +151,14 @@ impl StartSearch {
         parts.poll(ctx, Purpose::Locate, PollFrom::Offset(probe), 1);
         Ok(None)
     }
+}
+
+/// The message right before `start`, if it is sound and small enough to be read at each reconnect.
+fn anchor(polled: &Polled, start: u64) -> Option<LastMessage> {
+    let records = polled.scan(Verify::Full).ok().filter(|_| polled.body_len() <= COMPARE_BYTES)?;
+    let message = records.iter().flat_map(Record::messages).next()?;
+    let last = LastMessage { offset: message.offset, fingerprint: fingerprint(&message) };
+    (last.offset == start - 1).then_some(last)
 }
 
 /// The fixed start, or 0 if the log was purged since. `oldest` is a poll of its first message.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
 use super::history::{Reset, check_upstream, older_topic};
 use super::leader_discovery::{self, Search};
-use super::locate::StartSearch;
+use super::locate::{Located, StartSearch};
 use super::lookups::Lookup;
 use super::parts::{Flow, Parts, Transition, describe_failure, fail, hold};
 use super::poison;
@@ -476,8 +476,8 @@ impl Resume {
         parts.ledger.started().is_some_and(|it| it.downstream_created_at == self.created_at)
     }
 
-    fn start_copy(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, start: u64, end: u64) -> Flow {
-        let upstream = parts.history.created_at();
+    fn start_copy(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, at: Located, end: u64) -> Flow {
+        let (upstream, (start, anchor)) = (parts.history.created_at(), at);
         parts.history.clear_short();
         if parts.history.reset.take() == Some(Reset::Refill)
             && parts.ledger.entry().upstream_created_at == upstream
@@ -485,6 +485,7 @@ impl Resume {
             parts.ledger.refill(ctx, start, (end, self.strays), self.created_at);
         } else {
             parts.ledger.start(start, end, (upstream, self.created_at));
+            parts.ledger.anchor(anchor);
         }
         self.finish(end)
     }

@@ -176,6 +176,32 @@ fn a_node_without_a_copy_does_not_interrupt_idle_feeds() {
 }
 
 #[test]
+fn an_emptied_balanced_copy_is_noticed_in_a_cluster_of_0_10() {
+    let versions = Versions { down: ServerVersion::V0_10, ..Versions::chosen() };
+    let Some(brokers) = Loopbacks::of("an emptied balanced copy", versions, 3) else { return };
+    each(&[(20, "destination_lost"), (2, "destination_empty")], |&(count, reason)| {
+        let rig = Rig::new(&brokers.pair, 2).with(|it| it.source("partitions", "balanced"));
+        let mut daemon = copy(&rig, count);
+        rig.pair.down.purge(&rig.topic);
+        rig.reason(&mut daemon, 0, reason);
+        daemon.stop();
+    });
+}
+
+#[test]
+fn a_balanced_copy_that_retention_may_have_emptied_says_so() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 2).with(|it| it.source("partitions", "balanced"));
+    pair.down.create_topic_with(&rig.topic, 2, &[("message_expiry", "50s")]);
+    let mut daemon = copy(&rig, 1);
+    pair.down.purge(&rig.topic);
+    rig.reason(&mut daemon, 0, "destination_empty");
+    rig.write(0, 1..3);
+    rig.reason(&mut daemon, 0, "");
+    daemon.stop();
+}
+
+#[test]
 fn a_purge_of_single_messages_is_noticed_like_any_other() {
     let pair = Pair::start();
     each(&["preserve", "balanced"], |&partitions| {

@@ -114,6 +114,22 @@ fn a_named_position_is_compared_at_the_next_start() {
 }
 
 #[test]
+fn a_start_at_the_end_is_compared_although_nothing_was_copied() {
+    let mut rig = Rig::new(&Pair::start(), 1, 20);
+    rig.config = rig.config.clone().source("initial_offset", "latest");
+    rig.mirror().stop();
+    rig.pair.up.purge(&rig.topic);
+    rig.write(&*rig.pair.up, 0, 100..150);
+    let mut daemon = rig.start();
+    daemon.wait_for_reason(LIMIT, &rig.topic, 0, "history_changed");
+    daemon.stop();
+    rig.says(&AUTO[..5], 1, &["--accept-tail auto"]);
+    rig.says(&AUTO, 0, &[]);
+    rig.mirror().stop();
+    assert_holds(&rig, &*rig.pair.down, 0, (100..150).collect());
+}
+
+#[test]
 fn initial_offset_applies_to_every_reset_but_a_recovery() {
     for command in [&RESET[..], &AUTO[..]] {
         let mut rig = Rig::copied(&Pair::start(), 1, 20);

@@ -177,6 +177,14 @@ impl Outcome {
         let Searched { identity, verdict, evidence, .. } = searched;
         let own = saved.filter(|saved| identity.is_of(saved));
         match *verdict {
+            Verdict::Empty if evidence.has_changed => {
+                self.end = Some(0);
+                self.detail = "the destination is empty, and upstream no longer has the message \
+                               before the saved position"
+                    .to_owned();
+                self.advice = "copy all that upstream has with --accept-tail auto".to_owned();
+                return;
+            }
             Verdict::Empty => self.empty(saved),
             Verdict::Found { end, place, tail, last } => {
                 self.end = Some(end);

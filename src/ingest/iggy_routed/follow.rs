@@ -1,0 +1,94 @@
+//! Carries a position over to another topic of the same name, such as a standby's copy.
+//!
+//! Each partition continues after the last message that was read. That message is looked for at its
+//! old offset, and then from the start of the log. The first match counts, so equal messages can
+//! cause repeats but no loss.
+
+use std::collections::BTreeMap;
+
+use super::position::{Basis, Cursor, TopicPosition};
+use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
+use crate::ingest::source::MAX_INPUT;
+
+/// The most messages of one poll.
+const MAX_COUNT: u32 = 8192;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    Searching,
+    Found,
+    /// The topic lacks the last message that was read from this partition.
+    Missing(u32),
+}
+
+#[derive(Debug)]
+pub(super) struct Follow {
+    /// The creation time of the topic that is searched.
+    pub created_at: u64,
+    /// The cursors that are not found yet. The last one is being searched for.
+    wanted: Vec<(u32, Cursor)>,
+    /// The cursors in that topic. A partition without one starts at its first message.
+    pub found: BTreeMap<u32, Cursor>,
+    /// Where the scan continues; `None` while the old offset is tried.
+    from: Option<u64>,
+    count: u32,
+    /// The reply size to allow for, after a large message.
+    large: u64,
+}
+
+impl Follow {
+    pub fn new(saved: &TopicPosition, created_at: u64) -> Follow {
+        let cursors = saved.partitions.iter().map(|(id, cursor)| (*id, *cursor));
+        let wanted = cursors.clone().filter(|(_, it)| it.has_message() && it.next > 0).collect();
+        let found = cursors.filter(|(_, it)| matches!(it.basis, Basis::Since(_))).collect();
+        Follow { created_at, wanted, found, from: None, count: 1, large: 0 }
+    }
+
+    /// The partition, the start and the count of the next poll, unless all cursors are found.
+    pub fn poll(&self) -> Option<(u32, PollFrom, u32)> {
+        let (partition, cursor) = *self.wanted.last()?;
+        Some(match self.from {
+            None => (partition, PollFrom::Offset(cursor.next - 1), 1),
+            Some(0) => (partition, PollFrom::First, self.count),
+            Some(from) => (partition, PollFrom::Offset(from), self.count),
+        })
+    }
+
+    /// The limit on the next reply, given the `usual` one.
+    pub fn limit(&self, usual: u64) -> u64 {
+        usual.max(self.large).min(MAX_INPUT)
+    }
+
+    pub fn handle_too_large(&mut self, size: u64) -> Progress {
+        match self.poll() {
+            Some((_, _, 2..)) => self.count = 1,
+            Some((partition, ..)) if size > MAX_INPUT => return Progress::Missing(partition),
+            _ => self.large = size,
+        }
+        Progress::Searching
+    }
+
+    /// The next poll is sized for half of the `usual` limit.
+    pub fn handle_reply(&mut self, polled: &Polled, usual: u64) -> Progress {
+        let Some(&(partition, wanted)) = self.wanted.last() else { return Progress::Found };
+        let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
+        let mut cursors = records.iter().flat_map(Record::messages).map(|it| Cursor::after(&it));
+        if let Some(cursor) = cursors.find(|cursor| cursor.basis == wanted.basis) {
+            self.found.insert(partition, cursor);
+            self.wanted.pop();
+            (self.from, self.large) = (None, 0);
+            return if self.wanted.is_empty() { Progress::Found } else { Progress::Searching };
+        }
+        let next = records.last().map_or(0, Record::next_offset);
+        self.from = match self.from {
+            None => Some(0),
+            Some(from) if next > from => Some(next),
+            Some(_) => return Progress::Missing(partition),
+        };
+        let each = polled.body_len().div_ceil(polled.count.max(1).into()).max(1);
+        let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
+        self.count = fits.clamp(1, MAX_COUNT.min(self.count * 8));
+        self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+        Progress::Searching
+    }
+}
