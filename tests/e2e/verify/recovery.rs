@@ -4,7 +4,7 @@ use tidegate::batch::TopicName;
 use tidegate::loopback::Crash;
 
 use super::rig::{LIMIT, Rig};
-use crate::support::{Cluster, Config, Groups, Loopbacks, Pair, eventually, when};
+use crate::support::{Cluster, Config, Etcd, Groups, Loopbacks, Pair, eventually, when};
 
 const AUTO: [&str; 7] =
     ["state", "rebuild", "--source", "mirror", "--yes", "--accept-tail", "auto"];
@@ -131,8 +131,10 @@ fn a_start_at_the_end_is_compared_although_nothing_was_copied() {
 
 #[test]
 fn initial_offset_applies_to_every_reset_but_a_recovery() {
-    for command in [&RESET[..], &AUTO[..]] {
-        let mut rig = Rig::copied(&Pair::start(), 1, 20);
+    for (command, is_shared) in [&RESET[..], &AUTO].map(|it| [(it, false), (it, true)]).concat() {
+        let (etcd, mut rig) = (is_shared.then(Etcd::start), Rig::new(&Pair::start(), 1, 20));
+        rig.coordination = etcd.as_ref().map_or(String::new(), |etcd| etcd.table("10s"));
+        rig.mirror().stop();
         rig.has_pattern = true;
         let first = TopicName::new(&rig.topic.stream, "a-first");
         rig.pair.up.delete_stream(&rig.topic.stream);
