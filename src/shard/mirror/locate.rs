@@ -8,7 +8,7 @@
 //! since, the first poll finds a gap there. If a purge has restarted the offsets since, every
 //! message came after the start, and the copy begins at 0.
 //!
-//! The message before a start at `latest` is read too. It is saved as the *anchor*, by which later
+//! The message before the start is read too, if there is one. It is the *anchor*, by which later
 //! polls prove the history although nothing was copied yet.
 
 use super::compare::COMPARE_BYTES;
@@ -83,7 +83,7 @@ impl StartSearch {
                 let Some(start) = self.settle(parts, ctx, polled)? else { return Ok(None) };
                 // One attempt only: a message that is not to be copied must not hold the feed.
                 if start > 0
-                    && initial_offset(parts) == InitialOffset::Latest
+                    && initial_offset(parts) != InitialOffset::Earliest
                     && !std::mem::replace(&mut parts.history.has_tried_anchor, true)
                 {
                     self.anchoring = Some(start);

@@ -99,6 +99,7 @@ fn the_end_of_the_old_copy_is_compared_before_it_is_trusted() {
     let report = rig.json(&AUTO, 1);
     let positions = [0, 1, 2].map(|id| report["partitions"][id]["position"].as_u64());
     assert_eq!(positions, [Some(30), None, Some(0)], "{report:#}");
+    assert_eq!(report["partitions"][1]["candidates"], serde_json::json!([0]));
 }
 
 #[test]

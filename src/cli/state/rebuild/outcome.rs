@@ -176,6 +176,8 @@ impl Outcome {
     fn judge(&mut self, searched: &Searched, saved: Option<&FeedState>, now: u64) {
         let Searched { identity, verdict, evidence, .. } = searched;
         let own = saved.filter(|saved| identity.is_of(saved));
+        let is_replaced =
+            saved.is_some_and(|saved| saved.upstream_created_at != identity.upstream_created_at);
         match *verdict {
             Verdict::Empty if evidence.has_changed => {
                 self.end = Some(0);
@@ -216,6 +218,17 @@ impl Outcome {
                 (self.end, self.kind) = (Some(end), Kind::Unchanged);
                 self.detail =
                     "retention has emptied the destination; its end is the saved one".into();
+            }
+            Verdict::Refused(ref refusal @ Refusal::Nowhere { first, nearest: None, .. })
+                if evidence.has_changed || is_replaced =>
+            {
+                self.refuse(refusal);
+                self.candidates = vec![first];
+                self.advice = format!(
+                    "upstream was purged, recreated or written anew; if all that it holds is new \
+                     to the destination, copy it with --accept-tail {first}"
+                );
+                return;
             }
             Verdict::Refused(ref refusal) => self.refuse(refusal),
         }
