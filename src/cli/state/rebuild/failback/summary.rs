@@ -85,6 +85,7 @@ impl Summary {
         }
         (self.direction, self.progress) = (saved, Progress::Done);
         self.warnings.push(format!("it has failed back before, and nothing was changed; {advice}"));
+        self.warnings.push("the copy was not checked; `tidegate status` shows any stop".into());
     }
 
     pub fn handle_outcomes(&mut self, outcomes: &[Outcome]) {
@@ -94,6 +95,16 @@ impl Summary {
             let (topic, partition) = (it.downstream.clone(), it.partition?);
             Some(Uncopied { topic, partition, offsets: it.unshared.clone()? })
         }));
+        let start = |it: &Outcome| Some(it.replaced.as_ref()?.deltas.first()?.from_upstream);
+        let mut late = outcomes.iter().filter_map(|it| Some((it, start(it).filter(|at| *at > 0)?)));
+        if let Some((first, start)) = late.next() {
+            self.warnings.push(format!(
+                "the saved copy starts late in {} partitions, such as {} at offset {start}; the \
+                 old primary may be alone in having the messages before that",
+                1 + late.count(),
+                first.name(),
+            ));
+        }
         let mut refused = outcomes.iter().filter(|it| it.is_refused());
         if let Some(first) = refused.next() {
             let why = format!(
