@@ -321,7 +321,8 @@ mod tests {
 
     #[test]
     fn a_group_that_is_ahead_at_one_owner_is_not_synced() {
-        let round = |at, synced: u64| json!({"last_round": at, "groups_synced": synced, "groups_ahead": 1 - synced});
+        let round =
+            |at, it: u64| json!({"last_round": at, "groups_synced": it, "groups_ahead": 1 - it});
         let whole = offsets(&[&round("1", 1), &round("2", 0)]).unwrap();
         let seen = ["last_round", "groups_synced", "groups_ahead"].map(|it| whole[it].clone());
         assert_eq!(seen, [json!("1"), json!(0), json!(1)]);
@@ -339,7 +340,8 @@ mod tests {
 
     #[test]
     fn units_that_no_current_report_covers_leave_the_lag_unknown() {
-        let changes: [(fn(&mut GroupStatus, &mut Part), &str); 3] = [
+        type Change = fn(&mut GroupStatus, &mut Part);
+        let changes: [(Change, &str); 3] = [
             (|group, _| group.members[1].owns[0].partitions = vec![2], "the report of b"),
             (|_, part| part.is_paused = true, "the report of b"),
             (|group, _| _ = group.members.pop(), "1 of its units wait"),
