@@ -3,6 +3,7 @@
 use std::slice;
 
 use super::catalog::Layout;
+use super::progress::{Identity, Progress};
 use crate::config::{ColumnRules, PollPlan, TableName};
 use crate::ingest::postgres_cdc::columns::names::{self, Described};
 use crate::ingest::postgres_cdc::setup::Finding;
@@ -13,14 +14,22 @@ pub(super) fn excluded_key(layout: &Layout) -> Option<Finding> {
     Some(names::reveals("the cursor", &layout.table, column.name()))
 }
 
-/// Refuses a table in which an excluded column has got a name that is sent.
-pub(super) fn renamed(before: &Layout, now: &Layout) -> Option<Finding> {
-    let hidden = before.columns.iter().filter(|it| !before.filter.sends(it.name()));
-    let mut pairs = hidden.filter(|_| before.identity.oid == now.identity.oid).filter_map(|old| {
-        Some((old, now.columns.iter().find(|it| it.get("attnum") == old.get("attnum"))?))
+/// The numbers and names of a table's excluded columns, which the checkpoint holds.
+pub(super) fn excluded(layout: &Layout) -> Vec<(u32, String)> {
+    let hidden = layout.columns.iter().filter(|it| !layout.filter.sends(it.name()));
+    hidden.filter_map(|it| Some((it.number("attnum")?, it.name().to_owned()))).collect()
+}
+
+/// Refuses a table in which a column is sent that the lists exclude under its earlier name.
+pub(super) fn renamed(before: &Progress, now: &Layout) -> Option<Finding> {
+    let table = |it: &Identity| (it.system_id, it.database, it.oid);
+    let hidden = before.excluded.iter().filter(|(_, name)| !now.filter.sends(name));
+    let hidden = hidden.filter(|_| table(&before.identity) == table(&now.identity));
+    let mut pairs = hidden.filter_map(|(number, old)| {
+        Some((old, now.columns.iter().find(|it| it.number("attnum") == Some(*number))?))
     });
     let (old, new) = pairs.find(|(_, new)| now.filter.sends(new.name()))?;
-    let (old, new, table) = (old.name(), new.name(), &now.table);
+    let (new, table) = (new.name(), &now.table);
     let found = format!("the excluded column {old:?} of {table} was renamed to {new:?}");
     let fix = "write the new name in [sources.<source>], and <reload>";
     Some(names::refusal(found, "a name that is excluded", fix))

@@ -49,6 +49,8 @@ pub(super) struct SavedTable {
     pub versions: Vec<u8>,
     pub history: History,
     pub origin: Origin,
+    /// The numbers and names of the excluded columns.
+    pub excluded: Vec<(u32, String)>,
 }
 
 /// A table in version 1: its name, identity, floor, journal and history.
@@ -66,7 +68,7 @@ pub(super) fn decode(saved: &Checkpoint) -> Result<Vec<SavedTable>, CheckpointEr
         let entry =
             |id: &[u8; 8]| Entry { value: i64::MIN, id: u64::from_le_bytes(*id), version: 0 };
         let cursor = SavedCursor::new(floor, ids.as_chunks().0.iter().map(entry).collect());
-        SavedTable { name, identity, cursor, versions, history, origin: Origin::default() }
+        SavedTable { name, identity, cursor, versions, history, ..SavedTable::default() }
     };
     let tables: Vec<TableV1> = CheckpointFormat { version: 1, ..FORMAT }.decode(saved)?;
     Ok(tables.into_iter().map(convert).collect())
@@ -87,6 +89,7 @@ pub(super) struct Progress {
     pub identity: Identity,
     pub history: History,
     pub origin: Origin,
+    pub excluded: Vec<(u32, String)>,
     pub cursor: Cursor<Key>,
     /// The journal's entries have versions, which doubles their size.
     pub has_versions: bool,
@@ -100,10 +103,17 @@ pub(super) struct Progress {
 
 impl Progress {
     pub fn restore(saved: SavedTable) -> Progress {
-        let SavedTable { identity, cursor, versions, history, origin, .. } = saved;
+        let SavedTable { identity, cursor, versions, history, origin, excluded, .. } = saved;
         let cursor = Cursor::restore(cursor);
-        let mut progress =
-            Progress { identity, history, origin, cursor, versions, ..Progress::default() };
+        let mut progress = Progress {
+            identity,
+            history,
+            origin,
+            excluded,
+            cursor,
+            versions,
+            ..Progress::default()
+        };
         progress.saving = progress.acked();
         progress.handle_saved();
         progress
@@ -116,7 +126,15 @@ impl Progress {
         cursor.shorten(|key| key.wire_len() > MAX_COUNTED_KEY_BYTES);
         let (identity, versions) = (self.identity.clone(), self.versions.clone());
         let (history, origin) = (self.history.clone(), self.origin.clone());
-        SavedTable { name, identity, cursor, versions, history, origin }
+        SavedTable {
+            name,
+            identity,
+            cursor,
+            versions,
+            history,
+            origin,
+            excluded: self.excluded.clone(),
+        }
     }
 
     fn acked(&self) -> Saved {

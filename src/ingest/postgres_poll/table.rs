@@ -230,8 +230,13 @@ impl Table {
             Ok(layout) => layout,
             Err(refusal) => return self.handle_finding(cx, &refusal),
         };
-        if let Some(refusal) = self.layout.as_ref().and_then(|it| columns::renamed(it, &layout)) {
+        if let Some(refusal) = columns::renamed(&self.progress, &layout) {
             return self.handle_finding(cx, &refusal);
+        }
+        let excluded = columns::excluded(&layout);
+        if excluded != self.progress.excluded {
+            self.progress.excluded = excluded;
+            cx.request(Action::Save);
         }
         let findings = layout.findings(&self.plan);
         for finding in findings.iter().filter(|finding| !self.findings.contains(finding)) {

@@ -51,6 +51,7 @@ fn a_checkpoint_of_version_2_is_frozen() {
     assert_eq!(progress.origin.follow(wal, (Some(60), Some(45)), false), None);
     let facts = [("attnum", "1"), ("typname", "int8")];
     progress.origin.define(&[Column(facts.map(|(name, it)| (name.into(), it.into())).into())]);
+    progress.excluded = vec![(2, "ssn".into())];
     let saved = vec![progress.save("s.t".into())];
     assert_eq!(FORMAT.encode(&saved, String::new()), checkpoint(2, VERSION_2));
     let mut progress = open(2, VERSION_2);

@@ -118,3 +118,19 @@ fn polling_sends_a_generated_column_that_is_listed_and_check_names_another() {
     let _daemon = start(&stage);
     assert_eq!(row(&stage, "public.t", 1), json!({"id": 1, "twice": 2}));
 }
+
+#[test]
+fn polling_notices_a_rename_while_it_was_stopped() {
+    let sql = format!("{USERS}; insert into users values (1, '{SECRET}', 'a')");
+    let stage = stage("postgres_poll", &sql, &format!("tables = ['users']\n{BOUND}{EXCLUDED}"));
+    let daemon = start(&stage);
+    row(&stage, "public.users", 1);
+    daemon.stop();
+    stage.pg.sql(&format!(
+        "alter table users rename ssn to tax; alter table users add ssn text; \
+         insert into users values (2, '{SECRET}', 'b')"
+    ));
+    let daemon = start(&stage);
+    shows(&stage, &daemon, "was renamed to");
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+}
