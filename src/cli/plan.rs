@@ -110,7 +110,7 @@ fn ask(
         let readiness = (source.partitions == Partitions::Preserve).then(|| {
             let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
             let topics = (&outlook.selected.plan.topics[..], entries.iter());
-            let source = (source, &readiness::names(config, source));
+            let source = (&**source, &readiness::names(config, source));
             readiness::examine(config, source, topics, Rules { is_dry: true, ..Rules::default() }).0
         });
         Ok((outlook, readiness))
