@@ -16,10 +16,11 @@ const ADDRESS: &str = r"(?x) (?<lead> ://(?:[^/@\s]*@)? )? (?<address>
 const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w./-]*)"#;
 /// The calls of these programs that use no address outside the configuration.
 const CALL: &str = r"(?m)(?:^|[|;&(])\s*(?<program>tidegate|openssl) +(?<command>\S+)";
-const COMMANDS: [&str; 13] = [
+const COMMANDS: [&str; 14] = [
     "abandon-batch",
     "check",
     "cutover",
+    "failback",
     "plan",
     "resume",
     "route",
