@@ -66,7 +66,9 @@ impl Influx {
 
     /// The value of `$cursor` for the rows later than `after`.
     fn cursor(&self, after: Option<Timestamp>) -> Timestamp {
-        let next = |time: Timestamp| Timestamp(time.0.saturating_add(self.is_inclusive.into()));
+        // A window function such as `lag` needs the last row again.
+        let step = if self.plan.query.is_aggregate { -1 } else { self.is_inclusive.into() };
+        let next = |time: Timestamp| Timestamp(time.0.saturating_add(step));
         after.map_or(self.plan.initial_offset, next)
     }
 

@@ -125,7 +125,7 @@ pub(super) fn wait(
             layout.rule.look_back,
             format!(
                 "{table} waits for rows to settle: their {column:?} is within look_back, in the \
-                 current day, or ahead of its clock or sequence"
+                 current day, or ahead of its clock or sequence; setval moves a sequence past them"
             ),
         ),
     };

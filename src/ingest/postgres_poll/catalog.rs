@@ -42,6 +42,8 @@ pub(crate) fn query(table: &TableName) -> String {
          (SELECT system_identifier FROM pg_control_system()) AS system_id, \
          (SELECT oid FROM pg_database WHERE datname = current_database()) AS database, \
          c.relkind = 'r' AND c.relhassubclass AS has_children, \
+         c.relam NOT IN (0, 2) AS has_other_storage, (SELECT reset_val NOT IN ('UTC', 'Etc/UTC') \
+          FROM pg_settings WHERE name = 'TimeZone') AS has_own_zone, \
          c.relkind IN ('v', 'm', 'f') OR EXISTS (SELECT FROM pg_subscription_rel \
           WHERE srrelid = c.oid) AS is_written_elsewhere, \
          row_security_active(c.oid) AS has_row_security, \

@@ -9,7 +9,7 @@ use super::progress::Progress;
 use super::scan::Scan;
 use super::tracking::Scale;
 use crate::ingest::cursor::{Cursor, SavedCursor};
-use crate::time::UnixMicros;
+use crate::time::{Timestamp, UnixMicros};
 
 const DAY_MICROS: i64 = 24 * 3600 * 1_000_000;
 /// More than any zone differs from UTC.
@@ -36,6 +36,16 @@ pub(super) fn by_definition(
     let floor = progress.cursor.settled().filter(|_| has_days).filter(is_open);
     if let Some(day) = floor.and_then(|key| key.texts().into_iter().next()) {
         progress.cursor = Cursor::restore(SavedCursor::new(Some(Key::imported(&day)), Vec::new()));
+    }
+    // Version 1 ran views and custom queries in UTC, so their local times may have moved back.
+    let is_shifted = !progress.origin.is_defined()
+        && matches!(layout.rule.scale, Scale::Local | Scale::Date)
+        && layout.runs_users_sql()
+        && layout.tracking().is("has_own_zone");
+    let floor = progress.cursor.settled().filter(|_| is_shifted);
+    if let Some(micros) = floor.and_then(|key| layout.rule.rank(key.wire())) {
+        let floor = Key::imported(&in_earliest_zone(micros));
+        progress.cursor = Cursor::restore(SavedCursor::new(Some(floor), Vec::new()));
     }
     let change = progress.origin.define(&layout.key);
     let (old, new) = (&progress.identity, &layout.identity);
@@ -70,7 +80,7 @@ pub(super) fn by_probe(
     let is_local = matches!(layout.rule.scale, Scale::Local | Scale::Date);
     let floor = progress.cursor.settled().filter(|_| is_local && scan.is_new());
     if floor.and_then(|key| layout.rule.rank(key.wire())) > Some(now.cast_signed() + ZONE_MICROS) {
-        return Some(Setback::StartOver("its cursor lies in the future"));
+        return Some(Setback::GoBack(None, "its cursor lies in the future"));
     }
     let values = (number(probe.top.as_ref()), number(progress.cursor.acked().0));
     if let Some(fork) = probe.wal.and_then(|wal| progress.origin.follow(wal, values, has_sent)) {
@@ -104,4 +114,18 @@ pub(super) fn is_sequence_unused(progress: &Progress, probe: &Probe) -> bool {
 
 fn number(key: Option<&Key>) -> Option<i64> {
     key?.number()
+}
+
+/// A `timestamp` that is no later than this time of UTC in any zone.
+fn in_earliest_zone(micros: i64) -> String {
+    let time = Timestamp(micros.saturating_sub(ZONE_MICROS).saturating_mul(1000)).to_string();
+    time.split('.').next().unwrap_or_default().replace('T', " ")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_floor_that_was_saved_in_utc_goes_back_past_every_zone() {
+        assert_eq!(super::in_earliest_zone(super::DAY_MICROS + 1), "1970-01-01 09:00:00");
+    }
 }

@@ -35,6 +35,8 @@ use crate::time::{Millis, Now};
 
 /// The first wait for a transaction that blocks delivery. It doubles up to `poll_interval`.
 const FIRST_WAIT: Duration = Duration::from_millis(5);
+/// A sequence that has stood still for this long no longer holds the rows ahead of it.
+const SEQUENCE_IDLE: Duration = Duration::from_secs(30);
 
 /// What a table needs from the server next.
 pub(super) enum Request {
@@ -90,6 +92,8 @@ pub(super) struct Table {
     has_sent: bool,
     /// See [`Limits::ignores_sequence`].
     ignores_sequence: bool,
+    /// The last value of the sequence, and when it was first seen.
+    sequence_seen: (Option<i64>, Millis),
     /// The rows that were appended since the last probe, while its pages are read.
     pass: Option<u64>,
     pass_began_at: Millis,
@@ -123,6 +127,7 @@ impl Table {
             audit: Audit::default(),
             is_full: false,
             has_sent: false,
+            sequence_seen: (None, Millis(0)),
             ignores_sequence: false,
             pass: None,
             pass_began_at: Millis(0),
@@ -329,6 +334,12 @@ impl Table {
             log(cx, &catalog::null_keys(layout));
         }
         let is_held = self.is_full && self.scan.newest().is_none();
+        let last = probe.sequence.and_then(|it| it.last());
+        if last != self.sequence_seen.0 {
+            self.sequence_seen = (last, cx.now.mono);
+        } else if is_held && cx.now.mono.since(self.sequence_seen.1) > SEQUENCE_IDLE {
+            self.progress.origin.is_sequence_behind = false;
+        }
         self.ignores_sequence = (self.ignores_sequence || is_held)
             && setback::is_sequence_unused(&self.progress, &probe);
         self.watermark.handle_probe(cx.now.mono, &probe, self.is_full);
