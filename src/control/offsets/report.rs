@@ -168,8 +168,9 @@ impl Report {
         }
         for orphan in &self.orphans {
             let detail = format!(
-                "{} does not exist upstream, and its offsets hold back the destination's \
-                 retention: delete it there unless it is still needed",
+                "{} does not exist upstream. At the destination it would skip the messages up to \
+                 its stored offsets, which also hold back retention: delete it there unless it \
+                 has read those messages and is still needed",
                 orphan.name()
             );
             report.warn(kind::GROUP_ONLY_AT_DESTINATION, detail);

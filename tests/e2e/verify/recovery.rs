@@ -84,6 +84,22 @@ fn lagging_groups_return_exactly_and_unshared_messages_stay_where_they_are() {
 }
 
 #[test]
+fn a_refill_records_no_gap_for_the_messages_that_one_side_had_alone() {
+    let mut rig = Rig::copied(&Pair::start(), 1, 40);
+    rig.write(&*rig.pair.up, 0, 40..60);
+    swap(&mut rig);
+    rig.write(&*rig.pair.up, 0, 100..110);
+    rig.says(&AUTO, 0, &["keeps offsets 40 to 59"]);
+    rig.mirror().stop();
+    swap(&mut rig);
+    rig.pair.down.purge(&rig.topic);
+    rig.says(&AUTO, 0, &[]);
+    rig.mirror().stop();
+    let text = rig.says(&["verify"], 0, &["70 messages compared"]);
+    assert!(!text.contains("gap:"), "{text}");
+}
+
+#[test]
 fn the_end_of_the_old_copy_is_compared_before_it_is_trusted() {
     let Some(brokers) = Loopbacks::start("a failback from a changed copy") else { return };
     let mut rig = Rig::copied(&brokers.pair, 3, 40);

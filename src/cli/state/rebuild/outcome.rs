@@ -160,6 +160,14 @@ impl Outcome {
             self.kind = Kind::Found;
             self.entry = Some(searched.identity.next_epoch(Some(&turned)));
         }
+        if let Some(FeedState { gaps, counters, position, .. }) = &mut self.entry {
+            // A refill copies the messages that the old direction has left out, too.
+            let is_refilled = |gap: &mut Gap| gap.first >= *position && turned.gaps.contains(gap);
+            for gap in gaps.extract_if(.., is_refilled) {
+                counters.gaps = counters.gaps.saturating_sub(1);
+                counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
+            }
+        }
         self.replaced = self.entry.as_ref().map(|_| old);
     }
 
