@@ -100,7 +100,7 @@ pub(crate) fn whole_source() -> TopicPair {
     (TopicName::new("", ""), TopicName::new("", ""))
 }
 
-/// Whether this is the key of a start that stands for a former destination.
+/// Whether this entry records a former destination topic. Such an entry has no upstream name.
 pub(crate) fn is_destination((upstream, downstream): &TopicPair) -> bool {
     upstream.stream.is_empty() && !downstream.stream.is_empty()
 }

@@ -27,7 +27,7 @@ pub(crate) mod kind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Concern {
     pub kind: &'static str,
-    /// What was seen, and what to do. Figures that keep changing stand in parentheses.
+    /// What was seen, and what to do. Values that change between checks are in parentheses.
     pub detail: String,
 }
 

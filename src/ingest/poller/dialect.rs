@@ -89,7 +89,7 @@ pub(super) struct Page {
     pub bytes: u64,
     /// Upstream may have more rows up to [`Span::until`].
     pub has_more: bool,
-    /// The part of the next request's limit that rows of this reply will take again.
+    /// How many rows of this reply the next request returns again. They count toward its limit.
     pub repeated: usize,
     /// The request ended at this time, and the page has every row up to it.
     pub window_end: Option<Timestamp>,

@@ -22,7 +22,8 @@ pub(super) enum Setback {
     GoBack(Option<i64>, &'static str),
 }
 
-/// Takes a description of the table, and returns why it has to start over.
+/// Compares the table's definition with the saved one, and converts a cursor of version 1. Returns
+/// the cause if the table must be read again from its start.
 pub(super) fn by_definition(
     progress: &mut Progress,
     layout: &Layout,

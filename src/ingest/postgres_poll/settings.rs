@@ -98,8 +98,8 @@ pub(crate) fn results(mut answer: Vec<Rows>) -> Vec<Rows> {
     answer
 }
 
-/// A query that returns the rows of `sql`, in their order, with times in UTC. Unless it
-/// `keeps_path`, names in values are qualified.
+/// A query that returns the rows of `sql`, in their order, with times in UTC. Without
+/// `keeps_path`, object names in its values include their schema.
 pub(super) fn with_fixed_text(sql: &str, keeps_path: bool) -> String {
     let path = if keeps_path { "" } else { ", pg_catalog.set_config('search_path', '', true)" };
     format!(
