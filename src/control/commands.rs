@@ -306,7 +306,7 @@ async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
             return Err(Refused::Conflict(format!(
                 "source {key:?} was cut over; to copy again, delete its cutover marker in {home} \
                  and run `tidegate resume` there; if that directory is gone, see \
-                 docs/cutover.md"
+                 docs/reference/cutover.md"
             )));
         }
         _ if !paused => Hold::None,

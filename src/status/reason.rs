@@ -59,7 +59,7 @@ reasons! {
     /// The source has run in a group, and etcd has no state of it.
     SHARED_STATE_MISSING = Error "shared_state_missing",
         "correct etcd and group in [coordination], or restore etcd from a backup; if the state was \
-         exported, remove the source here; if it is lost, see docs/coordination.md";
+         exported, remove the source here; if it is lost, see docs/guides/coordination.md";
     /// Upstream cluster does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
         "bring the upstream cluster back or correct its address; retried by itself";

@@ -98,7 +98,8 @@ fn as_json(toml: &str) -> Value {
 /// The TOML blocks of the manual that declare a source.
 fn documented_files() -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let pages = root.join("docs").read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let folders = ["docs/guides", "docs/reference"].map(|name| root.join(name).read_dir().unwrap());
+    let pages = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
     let mut files = Vec::new();
     for page in pages.chain([root.join("README.md")]) {
         if page.extension().is_some_and(|it| it == "md") {

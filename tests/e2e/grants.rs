@@ -1,5 +1,5 @@
-//! Users with the minimal grants of `docs/production.md`: each grant is enough, and `check` and
-//! status name the one that is missing.
+//! Users with the minimal grants of `docs/guides/production.md`: each grant is enough, and `check`
+//! and status name the one that is missing.
 
 use serde_json::Value;
 use tidegate::batch::TopicName;

@@ -259,25 +259,31 @@ fn every_dependency_has_its_reason() {
 #[test]
 fn the_documents_name_every_reason_and_every_metric() {
     let mut wrong = Vec::new();
-    let findings = words(&read(Path::new("docs/postgres-setup.md")));
-    let mut reasons = words(&read(Path::new("docs/reasons.md")));
+    let findings = words(&read(Path::new("docs/reference/postgres-setup.md")));
+    let mut reasons = words(&read(Path::new("docs/reference/reasons.md")));
     reasons.extend(findings.iter().cloned());
     let mut refusals = 0;
     for file in sources().iter().filter(|file| !file.is_test()) {
         for code in file.reason_codes() {
             if !reasons.contains(&code) {
-                wrong.push(format!("docs/reasons.md: no reason `{code}` of {}", file.path));
+                wrong.push(format!(
+                    "docs/reference/reasons.md: no reason `{code}` of {}",
+                    file.path
+                ));
             }
         }
         for code in file.refusal_codes() {
             refusals += 1;
             if !findings.contains(&code) {
-                wrong.push(format!("docs/postgres-setup.md: no code `{code}` of {}", file.path));
+                wrong.push(format!(
+                    "docs/reference/postgres-setup.md: no code `{code}` of {}",
+                    file.path
+                ));
             }
         }
     }
     assert!(refusals > 30, "only {refusals} refusals found: the scan is broken");
-    let metrics = words(&read(Path::new("docs/metrics.md")));
+    let metrics = words(&read(Path::new("docs/reference/metrics.md")));
     let names: Vec<String> = ["group", "metrics", "routed_metrics", "snapshots"]
         .iter()
         .map(|name| Source::read(Path::new(&format!("src/admin/{name}.rs"))))
@@ -290,7 +296,7 @@ fn the_documents_name_every_reason_and_every_metric() {
     for name in names {
         let forms = [name.clone(), format!("{name}_total"), format!("{name}_info")];
         if !forms.iter().any(|form| metrics.contains(form)) {
-            wrong.push(format!("docs/metrics.md: no metric `{name}`"));
+            wrong.push(format!("docs/reference/metrics.md: no metric `{name}`"));
         }
     }
     assert_none(&wrong);
@@ -304,10 +310,10 @@ fn every_failure_in_the_documents_names_a_test_that_exists() {
     let exists = |name: &str| tests.iter().any(|test| test.starts_with(name));
     let known: BTreeSet<String> = ["reasons", "metrics", "status", "config", "postgres-setup"]
         .iter()
-        .flat_map(|name| words(&read(&PathBuf::from(format!("docs/{name}.md")))))
+        .flat_map(|name| words(&read(&PathBuf::from(format!("docs/reference/{name}.md")))))
         .collect();
     let (mut wrong, mut rows) = (Vec::new(), 0);
-    let path = Path::new("docs/delivery.md");
+    let path = Path::new("docs/reference/delivery.md");
     for (index, line) in read(path).lines().enumerate().filter(|(_, line)| line.starts_with("| ")) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').collect();
         let place = format!("{}:{}", path.display(), index + 1);
@@ -368,9 +374,7 @@ fn unsafe_code_is_counted_file_by_file() {
 #[test]
 fn links_between_documents_lead_somewhere() {
     let mut wrong = Vec::new();
-    let docs = fs::read_dir(root().join("docs")).into_iter().flatten();
-    let docs =
-        docs.filter_map(Result::ok).map(|entry| PathBuf::from("docs").join(entry.file_name()));
+    let docs = files(&["docs"]).into_iter();
     let top = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "SECURITY.md", "tuning.md"];
     let top = top.map(PathBuf::from);
     for path in docs.chain(top).filter(|path| path.extension().is_some_and(|ext| ext == "md")) {

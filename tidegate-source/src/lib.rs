@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Tidegate makes one call at a time, in a child process of its own. A panic ends that process and
-//! stops only this source. Tidegate's `docs/plugins.md` is the guide.
+//! stops only this source. Tidegate's `docs/guides/plugins.md` is the guide.
 
 pub mod abi;
 mod wire;

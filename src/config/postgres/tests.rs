@@ -171,9 +171,12 @@ fn every_parameter_is_used_fixed_or_refused_with_a_reason() {
 
 #[test]
 fn every_parameter_is_documented() {
-    let text = include_str!("../../../docs/postgres-connection.md");
+    let text = include_str!("../../../docs/reference/postgres-connection.md");
     for name in parameters::all_names() {
-        assert!(text.contains(&format!("`{name}`")), "docs/postgres-connection.md: no `{name}`");
+        assert!(
+            text.contains(&format!("`{name}`")),
+            "docs/reference/postgres-connection.md: no `{name}`"
+        );
     }
 }
 

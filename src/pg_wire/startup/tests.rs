@@ -119,9 +119,12 @@ fn the_session_is_pinned_and_marked_for_replication() {
 
 #[test]
 fn every_pinned_setting_is_documented() {
-    let text = include_str!("../../../docs/postgres-connection.md");
+    let text = include_str!("../../../docs/reference/postgres-connection.md");
     for (name, _) in PINNED_SETTINGS {
-        assert!(text.contains(&format!("`{name}`")), "docs/postgres-connection.md: no `{name}`");
+        assert!(
+            text.contains(&format!("`{name}`")),
+            "docs/reference/postgres-connection.md: no `{name}`"
+        );
     }
 }
 

@@ -74,7 +74,7 @@ fn is_running(source: &Value) -> bool {
 
 /// A reader who has set up the mirror, and the rest of that guide.
 fn with_mirror(test: &str) -> Option<(Reader, Page)> {
-    let (mut reader, mut page) = (Reader::new(test, None)?, Page::open("mirror"));
+    let (mut reader, mut page) = (Reader::new(test, None)?, Page::open("guides/mirror"));
     fill_upstream(&reader);
     reader.follow(&mut page, "Set up a mirror", 3);
     Some((reader, page))
@@ -84,7 +84,7 @@ fn with_mirror(test: &str) -> Option<(Reader, Page)> {
 fn with_capture(test: &str) -> Option<(Reader, Page)> {
     let postgres = Postgres::start();
     postgres.set_hba(&["host all all 127.0.0.1/32 scram-sha-256"]);
-    let (mut reader, mut page) = (Reader::new(test, Some(postgres))?, Page::open("capture"));
+    let (mut reader, mut page) = (Reader::new(test, Some(postgres))?, Page::open("guides/capture"));
     let explained = reader.follow(&mut page, "Set up a capture", 3);
     assert!(explained.contains("signup"), "{explained}");
     reader.follow(&mut page, "Set up a capture", 3);
@@ -117,7 +117,7 @@ fn route_a_postgres_table() {
 #[test]
 fn receive_webhooks() {
     let Some(mut reader) = Reader::new("receive_webhooks", None) else { return };
-    let mut page = Page::open("webhooks");
+    let mut page = Page::open("guides/webhooks");
     reader.follow(&mut page, "Set up a listener", 3);
     assert_eq!(arrived(&reader, "webhooks", "events", 1)[0].raw, br#"{"hello":1}"#);
     reader.stop();
@@ -132,7 +132,7 @@ fn run_in_production() {
     let Some(mut reader) = Reader::new("run_in_production", Some(Postgres::start())) else {
         return;
     };
-    let mut page = Page::open("production");
+    let mut page = Page::open("guides/production");
     fill_upstream(&reader);
     // The block that needs root creates these.
     for dir in ["etc/tidegate", "var/lib/tidegate"] {
@@ -158,7 +158,7 @@ fn run_in_production() {
 #[test]
 fn recover_a_mirror() {
     let Some((mut reader, _)) = with_mirror("recover_a_mirror") else { return };
-    let (mut page, _) = Page::open("recovery").split("Accept a gap");
+    let (mut page, _) = Page::open("guides/recovery").split("Accept a gap");
     let pair = reader.brokers.pair.clone();
     write(&*pair.up, "events", 0, 250..3300);
     write(&*pair.up, "events", 3, 250..4711);
@@ -202,7 +202,7 @@ fn recover_a_mirror() {
 #[test]
 fn recover_a_capture() {
     let Some((mut reader, _)) = with_capture("recover_a_capture") else { return };
-    let (_, mut page) = Page::open("recovery").split("Accept a gap");
+    let (_, mut page) = Page::open("guides/recovery").split("Accept a gap");
     let insert = |reader: &mut Reader, id: u32, topic: &str| {
         reader.sql(&format!("INSERT INTO events VALUES ({id}, '{topic}', 'u7', '{{}}')"));
     };

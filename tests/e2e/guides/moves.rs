@@ -20,7 +20,7 @@ const SECTIONS: [(&str, usize); 4] = [(SET_UP, 3), (PLANNED, 1), (GONE, 2), (BAC
 #[track_caller]
 fn follow(reader: &mut Reader, heading: &str) -> String {
     let index = SECTIONS.iter().position(|it| it.0 == heading).expect("a section");
-    let mut page = Page::open("failover");
+    let mut page = Page::open("guides/failover");
     if index > 0 {
         page = page.split(heading).1;
     }
@@ -108,7 +108,7 @@ fn fail_over_and_fail_back() {
     let report = reader.shell("tidegate cutover --config tidegate.toml --source dr --force");
     assert!(report.contains("partition 1: upstream offsets 250 to 299"), "{report}");
     reader.stop();
-    let mut by_hand = Page::open("failback").split(BY_HAND).1;
+    let mut by_hand = Page::open("reference/failback").split(BY_HAND).1;
     reader.follow(&mut by_hand, BY_HAND, 2);
     by_hand.assert_all_ran();
     follow(&mut reader, PLANNED);
@@ -126,7 +126,7 @@ fn fail_over_and_fail_back() {
 fn upgrade_iggy() {
     let versions = Versions { up: ServerVersion::V0_9, down: ServerVersion::V0_10 };
     let Some(brokers) = Loopbacks::of("upgrade_iggy", versions, 1) else { return };
-    let (pair, mut page) = (brokers.pair.clone(), Page::open("upgrade-iggy"));
+    let (pair, mut page) = (brokers.pair.clone(), Page::open("guides/upgrade-iggy"));
     let (old, new, mut reader) = (&*pair.up, &*pair.down, Reader::at(brokers, None));
     fill_upstream(&reader);
     let verified = reader.follow(&mut page, "Copy", 3);

@@ -13,7 +13,7 @@ fn publish_through_each_kind_of_outbox() {
     else {
         return;
     };
-    let mut page = Page::open("outbox");
+    let mut page = Page::open("guides/outbox");
     reader.follow(&mut page, "Prepare", 2);
     reader.follow(&mut page, "By a captured table", 2);
     reader.follow(&mut page, "By logical message", 1);

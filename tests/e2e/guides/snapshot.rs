@@ -9,7 +9,7 @@ fn start_with_the_existing_rows() {
     let Some(mut reader) = Reader::new("start_with_the_existing_rows", Some(postgres)) else {
         return;
     };
-    let mut page = Page::open("snapshot");
+    let mut page = Page::open("guides/snapshot");
     reader.follow(&mut page, "Take the initial snapshot", 4);
     let rows = arrived(&reader, "shop", "customers", 1000);
     assert!(rows.iter().all(|row| row.payload["operation_type"] == "SELECT"));

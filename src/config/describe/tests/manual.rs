@@ -12,7 +12,7 @@ use regex::{Captures, Regex};
 
 use crate::config::describe::keys::{self, OUTLINES, PLACEHOLDER, TABLES};
 
-const PAGES: [&str; 2] = ["docs/config.md", "docs/transforms.md"];
+const PAGES: [&str; 2] = ["docs/reference/config.md", "docs/reference/transforms.md"];
 const WRITE: &str = "TIDEGATE_TEST_WRITE_MANUAL";
 
 /// The tables and keys that a line names, if it is a marker.

@@ -44,7 +44,7 @@ fn again(decoded: Result<SourceState, tidegate::statefile::format::FormatError>)
     }
 }
 
-/// Layout: docs/state-format.md.
+/// Layout: docs/internals/state-format.md.
 fn sealed(version: u32, body: &[u8]) -> Vec<u8> {
     let mut file = MAGIC.to_vec();
     file.extend_from_slice(&version.to_le_bytes());

@@ -269,7 +269,7 @@ fn codes() -> Vec<&'static str> {
 
 #[test]
 fn the_documents_name_every_code() {
-    let document = include_str!("../../../../../docs/postgres-setup.md");
+    let document = include_str!("../../../../../docs/reference/postgres-setup.md");
     let missing: Vec<_> =
         codes().into_iter().filter(|code| !document.contains(&format!("| `{code}` |"))).collect();
     assert!(codes().len() > 30, "only {} codes found: the scan is broken", codes().len());
