@@ -1,4 +1,4 @@
-//! Users with the minimal grants of `docs/guides/production.md`: each grant is enough, and `check`
+//! Users with the minimal grants of `docs/reference/iggy-servers.md`: each is enough, and `check`
 //! and status name the one that is missing.
 
 use serde_json::Value;

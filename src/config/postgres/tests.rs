@@ -171,11 +171,11 @@ fn every_parameter_is_used_fixed_or_refused_with_a_reason() {
 
 #[test]
 fn every_parameter_is_documented() {
-    let text = include_str!("../../../docs/reference/postgres-connection.md");
+    let text = include_str!("../../../docs/reference/postgres-setup.md");
     for name in parameters::all_names() {
         assert!(
             text.contains(&format!("`{name}`")),
-            "docs/reference/postgres-connection.md: no `{name}`"
+            "docs/reference/postgres-setup.md: no `{name}`"
         );
     }
 }

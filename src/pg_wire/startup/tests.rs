@@ -119,11 +119,11 @@ fn the_session_is_pinned_and_marked_for_replication() {
 
 #[test]
 fn every_pinned_setting_is_documented() {
-    let text = include_str!("../../../docs/reference/postgres-connection.md");
+    let text = include_str!("../../../docs/reference/postgres-setup.md");
     for (name, _) in PINNED_SETTINGS {
         assert!(
             text.contains(&format!("`{name}`")),
-            "docs/reference/postgres-connection.md: no `{name}`"
+            "docs/reference/postgres-setup.md: no `{name}`"
         );
     }
 }

@@ -158,7 +158,7 @@ fn run_in_production() {
 #[test]
 fn recover_a_mirror() {
     let Some((mut reader, _)) = with_mirror("recover_a_mirror") else { return };
-    let (mut page, _) = Page::open("guides/recovery").split("Accept a gap");
+    let mut page = Page::open("guides/recovery");
     let pair = reader.brokers.pair.clone();
     write(&*pair.up, "events", 0, 250..3300);
     write(&*pair.up, "events", 3, 250..4711);
@@ -202,7 +202,7 @@ fn recover_a_mirror() {
 #[test]
 fn recover_a_capture() {
     let Some((mut reader, _)) = with_capture("recover_a_capture") else { return };
-    let (_, mut page) = Page::open("guides/recovery").split("Accept a gap");
+    let mut page = Page::open("guides/recover-capture");
     let insert = |reader: &mut Reader, id: u32, topic: &str| {
         reader.sql(&format!("INSERT INTO events VALUES ({id}, '{topic}', 'u7', '{{}}')"));
     };

@@ -108,7 +108,7 @@ fn fail_over_and_fail_back() {
     let report = reader.shell("tidegate cutover --config tidegate.toml --source dr --force");
     assert!(report.contains("partition 1: upstream offsets 250 to 299"), "{report}");
     reader.stop();
-    let mut by_hand = Page::open("reference/failback").split(BY_HAND).1;
+    let mut by_hand = Page::open("reference/cutover").split(BY_HAND).1;
     reader.follow(&mut by_hand, BY_HAND, 2);
     by_hand.assert_all_ran();
     follow(&mut reader, PLANNED);
