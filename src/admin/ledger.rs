@@ -78,7 +78,7 @@ impl Totals {
 
     /// `gap_messages` stays 0: the number of changes in a gap of a slot is unknown.
     pub(super) fn of_routed(feed: &RoutedSnapshot) -> Totals {
-        let (c, gaps) = (feed.counters, feed.status.slot.as_ref().map_or(0, |slot| slot.gap_count));
+        let (c, gaps) = (feed.counters, feed.status.gap_count().unwrap_or(0));
         let (messages, bytes, errors, resets) = (c.messages, c.bytes, c.errors, c.resets);
         Totals { messages, bytes, errors, resets, gaps, ..Totals::default() }
     }

@@ -126,7 +126,9 @@ fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     for (name, help, of) in counters {
         out.counter(name, help, feeds.iter().map(|(key, c)| (source(key), of(&c.snapshot))))?;
     }
-    Ok(())
+    let gaps =
+        feeds.iter().filter_map(|(key, c)| Some((source(key), c.snapshot.status.gap_count()?)));
+    out.counter("tidegate_capture_gaps", "Gap records", gaps)
 }
 
 /// The metrics that only a file source has.
@@ -149,9 +151,8 @@ fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
     let help = "Bytes of log between the position and the server's end";
     out.gauge("tidegate_capture_lag_bytes", help, lag)?;
-    let counters: [Family<SlotStatus>; 8] = [
+    let counters: [Family<SlotStatus>; 7] = [
         ("tidegate_capture_transactions", "Transactions acked whole", |s| s.transactions),
-        ("tidegate_capture_gaps", "Gap records", |s| s.gap_count),
         ("tidegate_capture_repeated_transactions", "Transactions that were done already", |s| {
             s.stream.repeated_transactions
         }),

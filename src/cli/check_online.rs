@@ -13,6 +13,7 @@ mod database;
 mod files;
 mod iggy_routed;
 mod judge;
+mod mqtt;
 pub(super) mod outlook;
 mod poller;
 mod rights;
@@ -122,6 +123,7 @@ fn upstream_findings(
 ) -> Vec<Finding> {
     match source {
         SourcePlan::Poller(plan) => Vec::from_iter(poller::finding(delivery, plan)),
+        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt::finding(delivery, plan)),
         SourcePlan::File(plan) => files::findings(delivery, plan),
         SourcePlan::RoutedMirror(plan) => iggy_routed::findings(delivery, plan, survey),
         // The survey asks the databases, and the other kinds have no upstream to ask.

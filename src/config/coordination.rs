@@ -32,12 +32,12 @@ pub(crate) struct CoordinationPlan {
     pub member: Option<String>,
     pub login: Option<EtcdLogin>,
     /// `None` for `http://`.
-    pub tls: Option<EtcdTls>,
+    pub tls: Option<ClientTls>,
 }
 
-/// `[coordination.tls]`.
+/// A `tls` table that may name a client certificate.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EtcdTls {
+pub(crate) struct ClientTls {
     pub server: TlsPlan,
     /// The PEM files of the client's certificate chain and of its key.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -96,7 +96,7 @@ pub(super) fn read(root: &Section<'_>) -> Option<CoordinationPlan> {
     let member = read_name(&section, "member");
     let lease = read_lease(&section);
     let login = read_login(&section);
-    let tls = section.table("tls").map(|table| read_tls(&table));
+    let tls = section.table("tls").map(|table| read_tls(&table, "coordination_tls"));
     let endpoints = endpoints?;
     let is_https = endpoints.iter().any(|url| url.starts_with("https:"));
     if tls.is_some() && !is_https {
@@ -200,8 +200,9 @@ fn read_login(section: &Section<'_>) -> Option<EtcdLogin> {
     Some(EtcdLogin { username, written, first: section.credentials().and(password) })
 }
 
-fn read_tls(table: &Section<'_>) -> EtcdTls {
-    table.refuse_unknown("coordination_tls");
+/// `described` names the table in `keys.toml`.
+pub(super) fn read_tls(table: &Section<'_>, described: &str) -> ClientTls {
+    table.refuse_unknown(described);
     let has_identity = IDENTITY_KEYS.iter().any(|key| table.has(key));
     let [certificate, key] = IDENTITY_KEYS.map(|key| {
         let expected = "the path of a PEM file";
@@ -215,7 +216,7 @@ fn read_tls(table: &Section<'_>) -> EtcdTls {
         }
         Some(PathBuf::from(path))
     });
-    EtcdTls { server: access::read_tls_table(table), identity: certificate.zip(key) }
+    ClientTls { server: access::read_tls_table(table), identity: certificate.zip(key) }
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
     }
     dead_letters(doc, sources, identity);
     shared_slots(doc, &sources.routed);
+    super::sources::mqtt::check_client_ids(doc, &sources.routed);
 }
 
 /// Refuses a dead-letter topic that a mirror writes, or would write once a pattern finds a match.

@@ -56,7 +56,7 @@ use reader::{Words, words};
 
 pub(crate) use capture_options::CaptureOptions;
 pub(crate) use column_rules::{ColumnFilter, ColumnList, ColumnRules};
-pub(crate) use coordination::{CoordinationPlan, EtcdTls};
+pub(crate) use coordination::{ClientTls, CoordinationPlan};
 pub(crate) use difference::Difference;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
@@ -75,6 +75,9 @@ pub(crate) use sources::http;
 #[cfg(test)]
 pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
 pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};
+#[cfg(test)]
+pub(crate) use sources::mqtt::tests::parse as parse_mqtt;
+pub(crate) use sources::mqtt::{MqttPlan, Protocol as MqttProtocol};
 pub(crate) use sources::plugin::{Abi, PluginPlan};
 pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};

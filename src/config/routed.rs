@@ -139,7 +139,7 @@ pub(crate) struct DeliveryPlan {
     pub is_keyed: bool,
     /// The destination of each topic of a routed mirror that keeps its topics.
     pub copies: Vec<TopicName>,
-    /// The destination of each prefix of logical messages, unless a route transform decides.
+    /// The destination of each prefix of logical messages or MQTT filter, unless a route decides.
     pub by_prefix: Vec<(String, TopicName)>,
     pub dialect: Dialect,
     /// Iggy's connector has read the slot, so it must exist. A start that imports sets this.

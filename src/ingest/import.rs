@@ -21,6 +21,8 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
     refuse_exactly_once(bytes)?;
     match &routed.source {
         SourcePlan::Http(_) => super::http::import::import(bytes).map(Some),
+        // The broker keeps the session, and the file at most a count.
+        SourcePlan::Mqtt(_) => Ok(Some(super::mqtt::first_checkpoint())),
         SourcePlan::Poller(plan) => super::poller::import::import(plan, bytes).map(Some),
         SourcePlan::PostgresCdc(..) => postgres_offsets(bytes).map(|_| None),
         SourcePlan::PostgresPoll(plan) => {

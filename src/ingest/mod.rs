@@ -12,6 +12,7 @@ pub mod iggy;
 pub(crate) mod iggy_routed;
 pub(crate) mod import;
 pub(crate) mod io;
+pub(crate) mod mqtt;
 pub(crate) mod pg_io;
 mod pg_session;
 pub(crate) mod plugin;
@@ -40,6 +41,7 @@ pub(crate) fn open(
 ) -> Result<Box<dyn source::Source>, CheckpointError> {
     Ok(match &routed.source {
         SourcePlan::Http(plan) => Box::new(http::Http::open(plan, saved)?),
+        SourcePlan::Mqtt(plan) => Box::new(mqtt::Mqtt::new(plan.clone(), saved)?),
         SourcePlan::Poller(plan) => poller::open(&routed.delivery.key, plan, saved)?,
         SourcePlan::PostgresCdc(plan, options) => {
             let (saved, snapshots, guarded) = match saved {

@@ -200,10 +200,19 @@ pub(crate) struct SourceStatus {
     pub slot: Option<SlotStatus>,
     /// The figures of a source that reads files.
     pub files: Option<FileStatus>,
+    /// The recorded gaps of a source without a slot, if it can have any.
+    pub gaps: Option<u64>,
     /// The upstream messages that are not acked, if the source counts them.
     pub lag_messages: Option<u64>,
     /// The source in its present mode lets an operator give up a batch.
     pub can_abandon: bool,
+}
+
+impl SourceStatus {
+    /// The recorded gaps, if the source can have any.
+    pub fn gap_count(&self) -> Option<u64> {
+        self.slot.as_ref().map(|slot| slot.gap_count).or(self.gaps)
+    }
 }
 
 /// Why a source cannot restart from a saved checkpoint.

@@ -6,6 +6,7 @@
 use super::file::io::{FileEvent, FileRequest};
 use super::http::{HttpEvent, HttpReply, ListenerUpdate, RequestId};
 use super::iggy_routed::io::{LinkAnswer, LinkRequest};
+use super::mqtt::io::{ConnectionId, MqttEvent, MqttRequest};
 use super::plugin::io::{PluginAnswer, PluginCall, Session};
 use super::poller::io::{Answer, Query};
 
@@ -17,6 +18,7 @@ pub(crate) enum WorkerRequest {
     File(FileRequest),
     Http(RequestId, HttpReply),
     Listener(ListenerUpdate),
+    Mqtt(MqttRequest),
     Plugin(Session, PluginCall),
 }
 
@@ -27,5 +29,6 @@ pub(crate) enum WorkerEvent {
     Link(Box<LinkAnswer>),
     File(FileEvent),
     Http(RequestId, HttpEvent),
+    Mqtt(ConnectionId, MqttEvent),
     Plugin(Session, PluginAnswer),
 }

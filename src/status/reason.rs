@@ -375,6 +375,22 @@ reasons! {
     LINE_TOO_LONG = Degraded "line_too_long",
         "raise max_line_bytes, or set on_admission_failure to \"drop\" or \"dead_letter\", and \
          <reload>; the other files are read meanwhile";
+    /// An MQTT broker refuses a filter.
+    SUBSCRIPTION_REFUSED = Degraded "subscription_refused",
+        "allow the filter at the broker, or correct it and <reload>; retried by itself, and the \
+         other filters are read meanwhile";
+    /// An MQTT broker grants too little for delivery at least once.
+    DELIVERY_DOWNGRADED = Degraded "delivery_downgraded",
+        "raise the limit at the broker and <restart>; or accept losses with qos = 0 or \
+         clean_start = true, and <reload>";
+    /// This connection has found that the MQTT broker had lost the session.
+    SESSION_LOST = Running "session_lost",
+        "the gap is recorded; against another one, turn on the broker's persistence, keep \
+         client_id, and raise session_expiry_interval above the longest outage";
+    /// An MQTT packet exceeds `max_packet_bytes`, and the policy is `error`.
+    PACKET_TOO_LARGE = Error "packet_too_large",
+        "raise max_packet_bytes, or set on_admission_failure to \"drop\" or \"dead_letter\", and \
+         <reload>; the broker keeps the message meanwhile";
     /// A polled table is missing or unsuitable, or a query on it fails.
     TABLE_UNREADABLE = Degraded "table_unreadable",
         "correct what the detail names; retried by itself, and the other tables are still read";
@@ -426,6 +442,25 @@ reasons! {
     /// An orderly stop is in progress.
     DRAINING = Stopping "draining", "";
 }
+
+/// [`UPSTREAM_UNREACHABLE`] of an MQTT source.
+pub(crate) const BROKER_UNREACHABLE: Reason = Reason {
+    advice: "start the broker, or correct broker_url, protocol or client_id; retried by itself",
+    ..UPSTREAM_UNREACHABLE
+};
+
+/// [`LOGIN_REFUSED`] of an MQTT source.
+pub(crate) const BROKER_LOGIN_REFUSED: Reason = Reason {
+    advice: "allow the client at the broker, which is retried by itself; or correct username and \
+             password, and <reload>",
+    ..LOGIN_REFUSED
+};
+
+/// [`TLS_FAILED`] of an MQTT source.
+pub(crate) const BROKER_TLS_FAILED: Reason = Reason {
+    advice: "correct broker_url, the files in tls or the broker's certificate; retried by itself",
+    ..TLS_FAILED
+};
 
 /// [`STATE_UNREADABLE`] of a routed source.
 pub(crate) const CHECKPOINT_UNREADABLE: Reason = Reason {

@@ -16,6 +16,7 @@ pub(crate) mod http;
 pub(crate) mod http_client;
 mod link;
 pub(crate) mod mapping;
+pub(crate) mod mqtt;
 pub(crate) mod plugin;
 pub(crate) mod poller;
 
@@ -98,6 +99,7 @@ impl Workers {
             }
             SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
+            SourcePlan::Mqtt(plan) => mqtt::start(plan.clone(), port).map(Some),
             SourcePlan::Plugin(plugin) => {
                 let (handle, thread) = plugin::start(plugin.clone(), self.pinned.clone(), port)?;
                 self.plugins.insert(plan.delivery.key.clone(), thread);

@@ -21,6 +21,7 @@ mod logins;
 mod migration;
 mod mirror;
 mod monitoring;
+mod mqtt;
 mod plan;
 mod plugin;
 mod pollers;

@@ -121,6 +121,18 @@ fn warnings(setup: &Setup) -> String {
 }
 
 #[test]
+fn an_mqtt_source_keeps_its_session_and_the_qos_of_each_filter() {
+    let keys = "broker_url = 'ssl://b.invalid?max_incoming_packet_size_bytes=2000000'\n\
+                subscriptions = ['a/+', 'b']\nqos = 2\nsubscription_qos = { b = 0 }\n\
+                tls = { client_cert_file = 'c', client_key_file = 'k' }\nkeep_alive = '0s'\n";
+    let expected = "broker_url = 'ssl://b.invalid'\nmax_packet_bytes = 2000000\nclient_id = 'i'\n\
+                    subscriptions = [{ filter = 'a/+', qos = 2 }, { filter = 'b', qos = 0 }]\n\
+                    tls = { cert_file = 'c', key_file = 'k' }\nsession_expiry_interval = '3600s'";
+    assert_source(&with(&plugin("mqtt", &format!("{keys}client_id = 'i'"))), expected);
+    assert!(refusal(&plugin("mqtt", keys)).contains("client_id"));
+}
+
+#[test]
 fn the_runtime_has_the_defaults_of_iggy() {
     let config = Setup::new().config();
     assert_eq!(config.daemon.state_dir, Path::new("/w/d/local_state/tidegate"));

@@ -426,7 +426,7 @@ fn check_admitted(section: &Section<'_>, defaults: &Section<'_>, plan: &RoutingP
 }
 
 /// The `known` destinations that the file names must fit into `max_destinations`.
-fn check_cap(routing: &Section<'_>, plan: &RoutingPlan, known: usize) {
+pub(super) fn check_cap(routing: &Section<'_>, plan: &RoutingPlan, known: usize) {
     let AdmissionPlan { max_destinations, .. } = plan.admission;
     if known > usize::try_from(max_destinations).unwrap_or(usize::MAX) {
         let admission = routing.table_or_empty("admission");

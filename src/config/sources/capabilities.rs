@@ -70,6 +70,8 @@ impl SourcePlan {
         match self {
             Self::File(_) => local(LagUnit::FileBytes),
             Self::Http(_) => local(LagUnit::UnackedBytes),
+            // A broker does not tell how many messages wait.
+            Self::Mqtt(_) => Capabilities::ROUTED,
             Self::Plugin(_) => Capabilities { declares_mode: true, ..Capabilities::ROUTED },
             Self::Poller(_) | Self::PostgresPoll(_) => Capabilities::measuring(LagUnit::Rows),
             Self::PostgresCdc(..) => Capabilities::CAPTURE,

@@ -10,6 +10,7 @@ pub(crate) mod http;
 pub(crate) mod iggy;
 pub(crate) mod iggy_routed;
 mod import;
+pub(crate) mod mqtt;
 pub(crate) mod plugin;
 pub(crate) mod poller;
 pub(crate) mod postgres_cdc;
@@ -38,6 +39,7 @@ pub(crate) enum SourcePlan {
     Poller(Arc<poller::PollerPlan>),
     File(Arc<file::FilePlan>),
     Http(Arc<http::HttpPlan>),
+    Mqtt(Arc<mqtt::MqttPlan>),
     PostgresCdc(Arc<CapturePlan>, Arc<CaptureOptions>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
@@ -56,6 +58,7 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
     ("random", Some(random::read), include_str!("templates/random.toml")),
     ("http", Some(http::read), include_str!("templates/http.toml")),
     ("file", Some(file::read), include_str!("templates/file.toml")),
+    ("mqtt", Some(mqtt::read), include_str!("templates/mqtt.toml")),
     ("plugin", Some(plugin::read), include_str!("templates/plugin.toml")),
 ];
 

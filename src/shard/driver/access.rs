@@ -3,6 +3,7 @@
 //! A connection gets them from its thread's [`super::resolve::Resolver`]. The files that they come
 //! from are read at the start, at a reload, and on a thread of the resolver after a refusal.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::tcp;
@@ -133,8 +134,16 @@ impl Tls {
 
 /// Reads the authorities; that blocks.
 pub(crate) fn read_trust(plan: &TlsPlan) -> Result<Trust, TlsError> {
+    read_trust_as(plan, None)
+}
+
+/// As [`read_trust`], with the files of a `client` certificate and its key.
+pub(crate) fn read_trust_as(
+    plan: &TlsPlan,
+    client: Option<(&Path, &Path)>,
+) -> Result<Trust, TlsError> {
     let trust = |check, roots: Roots<'_>| {
-        Trust::new(&TlsOptions { check, roots, client: None, protocol: None }, None)
+        Trust::new(&TlsOptions { check, roots, client, protocol: None }, None)
     };
     if plan.insecure_skip_verify {
         return trust(Check::Nothing, Roots::Host);

@@ -10,7 +10,7 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::requests;
 use crate::config::value::show_duration;
-use crate::config::{CoordinationPlan, EtcdTls, SystemSecrets};
+use crate::config::{ClientTls, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::LeaseId;
 use crate::shard::driver::{access, tls};
 
@@ -89,7 +89,7 @@ fn endpoint(plan: &CoordinationPlan, url: &str) -> Result<Endpoint, String> {
     }
 }
 
-fn with_tls(endpoint: Endpoint, plan: &EtcdTls) -> Result<Endpoint, String> {
+fn with_tls(endpoint: Endpoint, plan: &ClientTls) -> Result<Endpoint, String> {
     let verifier = access::read_trust(&plan.server).map_err(|error| error.why)?.verifier();
     let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']);
     let name = plan.server.domain.as_deref().unwrap_or(host);

@@ -7,6 +7,7 @@ mod hosted;
 mod http;
 mod iggy;
 mod influxdb;
+mod mqtt;
 mod postgres;
 mod random;
 
@@ -37,6 +38,7 @@ const PLUGINS: &[(&str, Translate)] = &[
     ("http", http::translate),
     ("iggy", iggy::translate),
     ("influxdb", influxdb::translate),
+    ("mqtt", mqtt::translate),
     ("postgres", postgres::translate),
     ("random", random::translate),
 ];

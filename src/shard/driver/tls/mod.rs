@@ -134,6 +134,11 @@ impl Trust {
         self.verifier.clone()
     }
 
+    /// The whole configuration, for a library that makes its own sessions.
+    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+        self.config.clone()
+    }
+
     /// Begins a handshake with a host name or an IP address. Nothing is sent before
     /// [`Session::take_output`].
     pub fn begin(&self, host: &str) -> Result<Session, TlsError> {

@@ -1,0 +1,306 @@
+//! `[sources.<key>]` of `kind = "mqtt"`: the broker, the session and the subscriptions.
+
+mod filter;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::filter::Filter;
+use super::{MAX_BATCH_BYTES, Routed, SourcePlan, SourceTable, delivery, policy, read_topic};
+use crate::batch::TopicName;
+use crate::config::access::is_domain;
+use crate::config::clusters::canonical_address;
+use crate::config::coordination::read_tls;
+use crate::config::describe::Used;
+use crate::config::reader::{Document, Section, short, words};
+use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
+use crate::config::value::show_duration;
+use crate::config::{ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination};
+use crate::secret::Secret;
+
+const MAX_SUBSCRIPTIONS: usize = 256;
+const EXAMPLE: &str = "write subscriptions = [{ filter = \"sensors/+/temperature\" }]";
+
+/// A version of MQTT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    V311,
+    V5,
+}
+
+impl Protocol {
+    pub fn name(self) -> &'static str {
+        match self {
+            Protocol::V311 => "mqtt311",
+            Protocol::V5 => "mqtt5",
+        }
+    }
+}
+
+/// How a source connects to its broker, and what it subscribes to.
+#[derive(Clone, Debug)]
+pub(crate) struct MqttPlan {
+    /// A name or an IP address, without brackets.
+    pub host: String,
+    pub port: u16,
+    pub tls: Option<ClientTls>,
+    pub protocol: Protocol,
+    pub client_id: String,
+    pub username: Option<String>,
+    /// Only with a user name.
+    pub password: Option<Secret>,
+    /// Never empty, and no two overlap.
+    pub subscriptions: Vec<Subscription>,
+    pub clean_start: bool,
+    /// In seconds. 0 with `clean_start`.
+    pub session_expiry: u32,
+    /// In seconds, at least 1.
+    pub keep_alive: u16,
+    pub timeout: Duration,
+    pub receive_maximum: u16,
+    pub max_packet_bytes: usize,
+    pub skips_retained: bool,
+    pub include_metadata: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Subscription {
+    pub filter: Filter,
+    pub qos: u8,
+    /// `None`: the destination of the source.
+    pub to: Option<TopicName>,
+}
+
+impl MqttPlan {
+    /// `host:port`.
+    pub fn address(&self) -> String {
+        let MqttPlan { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+}
+
+pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {
+    let section = table.section;
+    let plan = read_plan(table.key, section);
+    let mut delivery = delivery::read(table, read_plugin_routing(section))?;
+    let plan = plan?;
+    add_destinations(section, &mut delivery, &plan.subscriptions);
+    drop_by_default(section, &mut delivery);
+    Some((delivery, SourcePlan::Mqtt(Arc::new(plan))))
+}
+
+fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
+    let broker = read_broker(section);
+    let protocol = policy(section, "protocol", &[Protocol::V5, Protocol::V311].map(named));
+    let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
+    let (username, password) = (read_name(section, "username"), section.credential("password"));
+    if section.has("password") {
+        section.require("username", "the user of the password", "add username = \"…\"");
+    }
+    let clean_start = section.boolean_or("clean_start", false);
+    let session_expiry = read_seconds(section, "session_expiry_interval", 24 * 3600, u32::MAX);
+    let include_metadata = section.boolean_or("include_metadata", false);
+    if include_metadata && protocol == Protocol::V311 {
+        let (seen, advice) = ("MQTT 3.1.1 has no properties", "remove one of the two keys");
+        section.fail("include_metadata", words(seen, "protocol = \"mqtt5\"", advice));
+    }
+    let max_packet_bytes = section.size_in("max_packet_bytes", 1 << 10..=MAX_BATCH_BYTES);
+    let max_packet_bytes = section.bytes_or("max_packet_bytes", max_packet_bytes, 1 << 20) as usize;
+    let keep_alive = read_seconds(section, "keep_alive", 30, u16::MAX.into()) as u16;
+    let timeout = section.interval_or("timeout", Duration::from_secs(10));
+    let receive_maximum = section.count_or("receive_maximum", u16::MAX.into(), 16_384) as u16;
+    let skips_retained = policy(section, "retained", &[("deliver", false), ("skip", true)]);
+    let subscriptions = read_subscriptions(section)?;
+    let (host, port, tls) = broker?;
+    Some(MqttPlan {
+        host,
+        port,
+        tls,
+        protocol,
+        client_id,
+        username,
+        password,
+        subscriptions,
+        clean_start,
+        session_expiry: if clean_start { 0 } else { session_expiry },
+        keep_alive,
+        timeout,
+        receive_maximum,
+        max_packet_bytes,
+        skips_retained,
+        include_metadata,
+    })
+}
+
+fn named(protocol: Protocol) -> (&'static str, Protocol) {
+    (protocol.name(), protocol)
+}
+
+fn default_id(key: &str) -> String {
+    format!("tidegate-{key}")
+}
+
+/// No finding quotes the URL, because it may hold a password.
+fn read_broker(section: &Section<'_>) -> Option<(String, u16, Option<ClientTls>)> {
+    let tls = section.table("tls").map(|table| read_tls(&table, "mqtt_tls"));
+    let expected = "mqtt://HOST[:PORT], or mqtts://HOST[:PORT] for TLS";
+    section.require("broker_url", expected, "add broker_url = \"mqtt://localhost\"")?;
+    let Some((is_secure, host, port)) = parse_url(&section.text("broker_url")?.value) else {
+        let advice = "write no path and no options; a login goes into username and password";
+        section.fail("broker_url", words("not the URL of a broker", expected, advice));
+        return None;
+    };
+    if tls.is_some() && !is_secure {
+        let advice = "write mqtts:// in broker_url, or remove the table";
+        section.fail("tls", words("a tls table next to a URL without TLS", "mqtts://", advice));
+    }
+    Some((host, port, is_secure.then(|| tls.unwrap_or_default())))
+}
+
+/// Whether the URL asks for TLS, its host and its port.
+fn parse_url(url: &str) -> Option<(bool, String, u16)> {
+    let (scheme, rest) = url.split_once("://")?;
+    let (is_secure, usual_port) = match &*scheme.to_ascii_lowercase() {
+        "mqtt" | "tcp" => (false, 1883),
+        "mqtts" | "ssl" => (true, 8883),
+        _ => return None,
+    };
+    let rest = rest.strip_suffix('/').unwrap_or(rest);
+    let (host, port) = match rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) {
+        Some((host, port)) => (host, port.parse::<u16>().ok().filter(|port| *port > 0)?),
+        None => (rest, usual_port),
+    };
+    let host = match host.strip_prefix('[') {
+        Some(inner) => inner.strip_suffix(']').filter(|it| it.parse::<Ipv6Addr>().is_ok())?,
+        None => Some(host).filter(|it| is_domain(it) && !it.contains(':'))?,
+    };
+    Some((is_secure, host.to_owned(), port))
+}
+
+fn read_name(section: &Section<'_>, key: &str) -> Option<String> {
+    let name = section.text(key)?.value;
+    if !(1..=usize::from(u16::MAX)).contains(&name.len()) || name.contains(char::is_control) {
+        let expected = "1 to 65535 bytes without control characters";
+        section.fail(key, words("not a name that MQTT allows", expected, "correct the name"));
+    }
+    Some(name)
+}
+
+/// A duration in whole seconds, from 1 to `max`.
+fn read_seconds(section: &Section<'_>, key: &str, default: u64, max: u32) -> u32 {
+    let value = section.duration_or(key, Duration::from_secs(default));
+    let seconds = u32::try_from(value.as_secs()).ok().filter(|it| (1..=max).contains(it));
+    if seconds.is_none() {
+        let (expected, advice) = (format!("1s to {max}s"), "choose a time in that range");
+        section.fail(key, words(show_duration(value), expected, advice));
+    }
+    seconds.unwrap_or(max)
+}
+
+fn read_subscriptions(section: &Section<'_>) -> Option<Vec<Subscription>> {
+    section.require("subscriptions", "the topic filters to subscribe to", EXAMPLE)?;
+    let entries = section.table_array("subscriptions", EXAMPLE)?;
+    if !(1..=MAX_SUBSCRIPTIONS).contains(&entries.len()) {
+        let seen = format!("{} subscriptions", entries.len());
+        section.fail("subscriptions", words(seen, format!("1 to {MAX_SUBSCRIPTIONS}"), EXAMPLE));
+        return None;
+    }
+    let mut all: Vec<Subscription> = Vec::new();
+    for entry in &entries {
+        let Some(new) = read_subscription(entry) else { continue };
+        if let Some(other) = all.iter().find(|other| other.filter.overlaps(&new.filter)) {
+            let [new, other] = [&new, other].map(|it| short(it.filter.text()));
+            let seen = format!("{new:?} overlaps {other:?}, so a broker may send a message twice");
+            let advice = "narrow or remove one of them, or give it a source of its own";
+            entry.fail("filter", words(seen, "filters without a common topic", advice));
+        }
+        all.push(new);
+    }
+    (all.len() == entries.len()).then_some(all)
+}
+
+fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
+    entry.refuse_unknown("subscription");
+    let qos = entry.or("qos", entry.number("qos", 0..=2).map(|qos| qos as u32), 1) as u8;
+    let has_destination = DESTINATION_KEYS.iter().any(|key| entry.has(key));
+    let to = if has_destination { read_topic(entry).map(Some) } else { Some(None) };
+    entry.require("filter", "a topic filter", EXAMPLE)?;
+    let text = entry.text("filter")?;
+    let fail = |problem| {
+        let seen = format!("{:?} {problem}", short(&text.shown));
+        let advice = "write + for one whole level, and # at the end for all further levels";
+        entry.fail("filter", words(seen, "a topic filter", advice));
+    };
+    let filter = Filter::parse(&text.value).map_err(fail).ok();
+    Some(Subscription { filter: filter?, qos, to: to? })
+}
+
+/// Checks that each subscription has one destination, and names those in the plan.
+fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[Subscription]) {
+    let (routing, has_route) = (&delivery.routing, delivery.route().is_some());
+    let has_fallback = has_route || routing.bound.is_some() || routing.default.is_some();
+    let entries = section.table_array("subscriptions", EXAMPLE).unwrap_or_default();
+    for (entry, Subscription { filter, to, .. }) in entries.iter().zip(all) {
+        match to {
+            None if has_fallback => {}
+            None => entry.fail_here(words(
+                "nothing says where its messages go",
+                "a destination",
+                "add stream and topic to this entry or to the source, or a route transform",
+            )),
+            Some(_) if has_route => entry.fail_here(words(
+                "stream and topic next to transforms.route",
+                "one place that says where messages go",
+                "remove the keys, or move the subscription to a source of its own",
+            )),
+            Some(to) if !routing.admission.admits(&to.stream, &to.topic) => entry.fail_here(words(
+                format!("admission refuses {to}"),
+                "a destination that is admitted",
+                "list it in the allowlist, take it off the denylist, or name another",
+            )),
+            Some(to) => delivery.by_prefix.push((filter.text().to_owned(), to.clone())),
+        }
+    }
+    if !delivery.by_prefix.is_empty() {
+        check_cap(&section.table_or_empty("routing"), routing, delivery.literals().len());
+    }
+}
+
+/// A held message would block every later acknowledgement, until the broker's queue overflows
+/// unnoticed. So a message without an admitted destination is counted and dropped by default.
+fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
+    let (admission, routing) =
+        (section.table_or_empty("routing").table_or_empty("admission"), &mut delivery.routing);
+    if !admission.has("on_admission_failure") {
+        routing.admission.on_failure = OnAdmissionFailure::Drop;
+        let note = "if set, it also applies at max_destinations and to an open breaker";
+        admission.record("on_admission_failure", Used::Implied("drop".into(), note));
+    }
+    let holds = routing.on_missing_destination == OnMissingDestination::Error;
+    if holds && !admission.has("on_missing_destination") {
+        routing.on_missing_destination = OnMissingDestination::Drop;
+        admission.record_default("on_missing_destination", "drop");
+    }
+}
+
+/// Refuses two sources with one client id at one broker.
+pub(in crate::config) fn check_client_ids(doc: &Document<'_>, routed: &[Routed]) {
+    let mut sessions: Vec<((String, &str), &Routed)> = Vec::new();
+    for source in routed {
+        let SourcePlan::Mqtt(plan) = &source.plan.source else { continue };
+        let session = (canonical_address(&plan.address()), plan.client_id.as_str());
+        if let Some((_, first)) = sessions.iter().find(|(other, _)| *other == session) {
+            let line = doc.line_of(first.at);
+            let said = words(
+                format!("{} on line {line} has the same broker and client_id", first.path),
+                "a client_id for each source: equal ones disconnect each other",
+                "give one of them another client_id",
+            );
+            doc.fail(source.at, source.path.clone(), said);
+        }
+        sessions.push((session, source));
+    }
+}

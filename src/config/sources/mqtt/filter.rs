@@ -1,0 +1,76 @@
+//! MQTT topic filters: their syntax, the topics that they match, and their overlaps.
+
+/// The longest filter in bytes, which bounds the checkpoint.
+const MAX_BYTES: usize = 512;
+
+/// A valid topic filter.
+#[derive(Clone, Debug)]
+pub(crate) struct Filter {
+    text: String,
+    /// The length of the prefix that makes a subscription shared.
+    prefix: usize,
+}
+
+impl Filter {
+    /// The filter, or what is wrong with it.
+    pub fn parse(text: &str) -> Result<Filter, &'static str> {
+        if text.len() > MAX_BYTES || text.contains(char::is_control) {
+            return Err("has more than 512 bytes, or a control character");
+        }
+        let pattern = match text.strip_prefix("$share/").map(|rest| rest.split_once('/')) {
+            Some(Some((group, rest))) if !group.is_empty() && !group.contains(['+', '#']) => rest,
+            Some(_) => return Err("is not of the form $share/GROUP/FILTER"),
+            // EMQX shares a subscription with this prefix, too.
+            None => text.strip_prefix("$queue/").unwrap_or(text),
+        };
+        if !rumqttc_v5::valid_filter(pattern) {
+            return Err("is empty, has a wildcard within a level, or has # before its last level");
+        }
+        Ok(Filter { text: text.to_owned(), prefix: text.len() - pattern.len() })
+    }
+
+    /// The filter as the broker gets it.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    fn pattern(&self) -> &str {
+        &self.text[self.prefix..]
+    }
+
+    /// A wildcard in the first level matches no name that begins with `$`.
+    fn excludes(&self, name: &[u8]) -> bool {
+        name.starts_with(b"$") && self.pattern().starts_with(['+', '#'])
+    }
+
+    pub fn matches(&self, topic: &[u8]) -> bool {
+        if self.excludes(topic) {
+            return false;
+        }
+        let mut levels = topic.split(|byte| *byte == b'/');
+        for part in self.pattern().as_bytes().split(|byte| *byte == b'/') {
+            if part == b"#" {
+                return true;
+            }
+            if !levels.next().is_some_and(|level| part == b"+" || part == level) {
+                return false;
+            }
+        }
+        levels.next().is_none()
+    }
+
+    /// Whether some topic matches both filters.
+    pub fn overlaps(&self, other: &Filter) -> bool {
+        if self.excludes(other.pattern().as_bytes()) || other.excludes(self.pattern().as_bytes()) {
+            return false;
+        }
+        let (mut ours, mut theirs) = (self.pattern().split('/'), other.pattern().split('/'));
+        loop {
+            match (ours.next(), theirs.next()) {
+                (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
+                (Some(a), Some(b)) if a == b || a == "+" || b == "+" => {}
+                _ => return false,
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Turns the bytes from a broker into packets, with the codecs of the two client crates.
+//!
+//! The framing is done here, so that a PUBLISH which is too large or malformed still has a topic
+//! and an id, and the connection outlives it. The buffer holds one packet of `max_packet_bytes`
+//! and one read at most.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Buf, Bytes, BytesMut};
+use rumqttc_v4 as v4;
+use rumqttc_v5 as v5;
+use serde::Serialize;
+
+use super::io::{Accepted, Defect, Incoming, Publish, READ_BYTES};
+use crate::config::{MqttPlan, MqttProtocol};
+use crate::status::reason::{BROKER_LOGIN_REFUSED, BROKER_UNREACHABLE};
+
+/// The limit of every packet but PUBLISH.
+const MAX_CONTROL_BYTES: usize = 128 << 10;
+const PUBLISH: u8 = 3;
+
+/// The fixed header of a packet.
+#[derive(Clone, Copy)]
+struct Header {
+    first: u8,
+    /// The size of the header.
+    len: usize,
+    /// The size of what follows it.
+    remaining: usize,
+}
+
+impl Header {
+    fn parse(bytes: &[u8]) -> Result<Option<Header>, String> {
+        let mut remaining = 0;
+        for (at, byte) in bytes.iter().skip(1).take(4).enumerate() {
+            remaining |= usize::from(byte & 0x7f) << (7 * at);
+            if byte & 0x80 == 0 {
+                return Ok(Some(Header { first: bytes[0], len: at + 2, remaining }));
+            }
+        }
+        if bytes.len() > 4 { Err("a length of more than four bytes".into()) } else { Ok(None) }
+    }
+
+    fn size(self) -> usize {
+        self.len + self.remaining
+    }
+
+    /// A PUBLISH with the flags of this header.
+    fn publish(self, topic: Bytes, id: u16, payload: Bytes) -> Publish {
+        let (is_duplicate, is_retained) = (self.first & 8 != 0, self.first & 1 != 0);
+        let qos = (self.first >> 1) & 3;
+        Publish { topic, payload, id, qos, is_duplicate, is_retained, defect: None }
+    }
+
+    /// The topic and the id at the start of `packet`. `None` if they are not there yet.
+    fn defective(self, packet: &[u8], defect: Defect) -> Result<Option<Publish>, String> {
+        let body = &packet[self.len..packet.len().min(self.size())];
+        let number = |at: usize| Some(u16::from_be_bytes(*body.get(at..)?.first_chunk::<2>()?));
+        let head = number(0).and_then(|len| {
+            let end = 2 + usize::from(len);
+            let id = if self.first & 6 == 0 { 0 } else { number(end)? };
+            Some(self.publish(Bytes::copy_from_slice(body.get(2..end)?), id, Bytes::new()))
+        });
+        match head {
+            Some(head) if head.qos == 0 || (head.qos < 3 && head.id != 0) => {
+                Ok(Some(Publish { defect: Some(Box::new(defect)), ..head }))
+            }
+            None if body.len() < self.remaining => Ok(None),
+            _ => Err("a PUBLISH without a topic, a valid QoS or a packet id".into()),
+        }
+    }
+}
+
+/// The packets of one connection.
+pub(crate) struct Decoder {
+    protocol: MqttProtocol,
+    max_packet_bytes: usize,
+    include_metadata: bool,
+    buffer: BytesMut,
+    /// The bytes that the packet in the buffer lacks.
+    missing: usize,
+    /// The bytes of an oversized packet that have yet to be discarded.
+    skipping: usize,
+}
+
+impl Decoder {
+    pub fn new(plan: &MqttPlan) -> Decoder {
+        let MqttPlan { protocol, max_packet_bytes, include_metadata, .. } = *plan;
+        let buffer = BytesMut::new();
+        Decoder { protocol, max_packet_bytes, include_metadata, buffer, missing: 0, skipping: 0 }
+    }
+
+    /// Where input is appended. It has room for one read.
+    pub fn buffer(&mut self) -> &mut BytesMut {
+        self.buffer.reserve(std::mem::take(&mut self.missing) + READ_BYTES);
+        &mut self.buffer
+    }
+
+    /// The next packet, if it has arrived. After an error the connection is unusable.
+    pub fn decode(&mut self) -> Result<Option<Incoming>, String> {
+        let skipped = self.skipping.min(self.buffer.len());
+        self.buffer.advance(skipped);
+        self.skipping -= skipped;
+        let Some(header) = Header::parse(&self.buffer)? else { return Ok(None) };
+        let (size, is_publish) = (header.size(), header.first >> 4 == PUBLISH);
+        if is_publish && size > self.max_packet_bytes {
+            let head = header.defective(&self.buffer, Defect::TooLarge(size))?;
+            self.skipping = if head.is_some() { size } else { 0 };
+            return Ok(head.map(Incoming::Publish));
+        }
+        if !is_publish && size > MAX_CONTROL_BYTES {
+            return Err(format!("a control packet of {size} bytes"));
+        }
+        if self.buffer.len() < size {
+            self.missing = size - self.buffer.len();
+            return Ok(None);
+        }
+        let mut packet = self.buffer.split_to(size);
+        if size > READ_BYTES {
+            // The large allocation then ends with its packet.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        if !is_publish {
+            return match self.protocol {
+                MqttProtocol::V311 => control_v4(&mut packet).map(Some),
+                MqttProtocol::V5 => control_v5(&mut packet).map(Some),
+            };
+        }
+        let packet = packet.freeze();
+        match self.publish(header, packet.clone()) {
+            Ok(publish) => Ok(Some(Incoming::Publish(publish))),
+            Err(why) => {
+                Ok(header.defective(&packet, Defect::Malformed(why))?.map(Incoming::Publish))
+            }
+        }
+    }
+
+    fn publish(&self, header: Header, packet: Bytes) -> Result<Publish, String> {
+        let Header { first, len, remaining } = header;
+        if self.protocol == MqttProtocol::V311 {
+            let it = v4::Publish::read(v4::FixedHeader::new(first, len - 1, remaining), packet);
+            return it.map(|it| header.publish(it.topic, it.pkid, it.payload)).map_err(text);
+        }
+        let it = v5::Publish::read(v5::FixedHeader::new(first, len - 1, remaining), packet);
+        let it = it.map_err(text)?;
+        let payload = if self.include_metadata { envelope(&it).map_err(text)? } else { it.payload };
+        Ok(header.publish(it.topic, it.pkid, payload))
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn refused(is_login: bool, code: impl std::fmt::Debug) -> Incoming {
+    let reason = if is_login { BROKER_LOGIN_REFUSED } else { BROKER_UNREACHABLE };
+    Incoming::Refused(reason, format!("the broker refuses the connection: {code:?}"))
+}
+
+fn control_v4(packet: &mut BytesMut) -> Result<Incoming, String> {
+    use v4::ConnectReturnCode::{BadUserNamePassword, NotAuthorized, Success};
+    Ok(match v4::Packet::read(packet, MAX_CONTROL_BYTES).map_err(text)? {
+        v4::Packet::ConnAck(it) if it.code == Success => {
+            Incoming::Accepted(Accepted { has_session: it.session_present, ..Accepted::default() })
+        }
+        v4::Packet::ConnAck(it) => {
+            refused(matches!(it.code, BadUserNamePassword | NotAuthorized), it.code)
+        }
+        v4::Packet::SubAck(it) => match it.return_codes[..] {
+            [v4::SubscribeReasonCode::Success(qos)] => Incoming::SubAck(it.pkid, Ok(qos as u8)),
+            _ => Incoming::SubAck(it.pkid, Err("Failure".into())),
+        },
+        v4::Packet::UnsubAck(it) => Incoming::UnsubAck(it.pkid, Ok(())),
+        v4::Packet::PubRel(it) => Incoming::PubRel(it.pkid),
+        v4::Packet::PingResp => Incoming::Pong,
+        other => return Err(format!("an unexpected {:?}", other.packet_type())),
+    })
+}
+
+fn control_v5(packet: &mut BytesMut) -> Result<Incoming, String> {
+    use v5::ConnectReturnCode::{BadUserNamePassword, Banned, NotAuthorized, Success};
+    use v5::UnsubAckReason::{NoSubscriptionExisted, Success as Removed};
+    Ok(match v5::Packet::read(packet, None).map_err(text)? {
+        v5::Packet::ConnAck(it) if it.code == Success => Incoming::Accepted(Accepted {
+            has_session: it.session_present,
+            session_expiry: it.properties.as_ref().and_then(|it| it.session_expiry_interval),
+            keep_alive: it.properties.as_ref().and_then(|it| it.server_keep_alive),
+        }),
+        v5::Packet::ConnAck(it) => {
+            refused(matches!(it.code, BadUserNamePassword | NotAuthorized | Banned), it.code)
+        }
+        v5::Packet::SubAck(it) => match &it.return_codes[..] {
+            [v5::SubscribeReasonCode::Success(qos)] => Incoming::SubAck(it.pkid, Ok(*qos as u8)),
+            [code] => Incoming::SubAck(it.pkid, Err(format!("{code:?}"))),
+            _ => return Err("a SUBACK for several filters".into()),
+        },
+        v5::Packet::UnsubAck(it) => match &it.reasons[..] {
+            [Removed | NoSubscriptionExisted] => Incoming::UnsubAck(it.pkid, Ok(())),
+            codes => Incoming::UnsubAck(it.pkid, Err(format!("{codes:?}"))),
+        },
+        v5::Packet::PubRel(it) => Incoming::PubRel(it.pkid),
+        v5::Packet::PingResp => Incoming::Pong,
+        v5::Packet::Disconnect(it) => {
+            let detail = match it.reason_code {
+                v5::DisconnectReasonCode::SessionTakenOver => {
+                    "another client has connected with this client_id".to_owned()
+                }
+                code => format!("the broker has ended the connection: {code:?}"),
+            };
+            Incoming::Refused(BROKER_UNREACHABLE, detail)
+        }
+        other => return Err(format!("an unexpected {:?}", other.packet_type())),
+    })
+}
+
+/// The payload under `include_metadata`, with the fields of Iggy's MQTT source in their order.
+#[derive(Serialize)]
+struct Envelope<'a> {
+    version: u8,
+    topic: &'a str,
+    properties: Option<Properties<'a>>,
+    payload_base64: String,
+}
+
+#[derive(Serialize)]
+struct Properties<'a> {
+    payload_format_indicator: Option<u8>,
+    message_expiry_interval: Option<u32>,
+    topic_alias: Option<u16>,
+    response_topic: Option<&'a str>,
+    correlation_data_base64: Option<String>,
+    user_properties: Vec<UserProperty<'a>>,
+    subscription_identifiers: &'a [usize],
+    content_type: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct UserProperty<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+fn envelope(publish: &v5::Publish) -> serde_json::Result<Bytes> {
+    let properties = publish.properties.as_ref().map(|it| Properties {
+        payload_format_indicator: it.payload_format_indicator,
+        message_expiry_interval: it.message_expiry_interval,
+        topic_alias: it.topic_alias,
+        response_topic: it.response_topic.as_deref(),
+        correlation_data_base64: it.correlation_data.as_ref().map(|data| STANDARD.encode(data)),
+        user_properties: (it.user_properties.iter())
+            .map(|(key, value)| UserProperty { key, value })
+            .collect(),
+        subscription_identifiers: &it.subscription_identifiers,
+        content_type: it.content_type.as_deref(),
+    });
+    let (topic, payload_base64) =
+        (String::from_utf8_lossy(&publish.topic), STANDARD.encode(&publish.payload));
+    let envelope = Envelope { version: 1, topic: &topic, properties, payload_base64 };
+    serde_json::to_vec(&envelope).map(Bytes::from)
+}

@@ -1,0 +1,97 @@
+//! What an MQTT source and its worker send to each other, alike for both protocol versions.
+
+use bytes::Bytes;
+
+use crate::status::reason::Reason;
+
+/// The bytes that one read takes from the socket. A larger packet is booked after it has arrived,
+/// so the budget is exceeded by one packet at most.
+pub(crate) const READ_BYTES: usize = 128 << 10;
+
+/// Counts a source's connections. A packet id means nothing on a later one.
+pub(crate) type ConnectionId = u64;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum MqttRequest {
+    /// Opens a connection, to which all further requests refer.
+    Dial(ConnectionId),
+    /// Reads the first packet, within the plan's `timeout`.
+    ReadFirst,
+    /// Reads at least one packet.
+    Read,
+    Send(Vec<Outgoing>),
+    /// Writes what is queued, and gives the broker a moment to close the connection.
+    Close,
+}
+
+#[derive(Debug)]
+pub(crate) enum MqttEvent {
+    Dialed,
+    Packets(Vec<Incoming>),
+    /// The last event of a connection.
+    Ended(Reason, String),
+}
+
+/// A packet for the broker.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outgoing {
+    Connect,
+    /// With the packet id, and the position of the subscription in the plan.
+    Subscribe(u16, usize),
+    Unsubscribe(u16, String),
+    /// PUBACK or PUBREC for each.
+    Acks(Vec<Ack>),
+    PubComp(u16),
+    Ping,
+    Disconnect,
+}
+
+/// The acknowledgement that a message is owed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Ack {
+    pub id: u16,
+    pub qos: u8,
+}
+
+/// A packet from the broker.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Incoming {
+    Accepted(Accepted),
+    /// A CONNACK that refuses the client, or a DISCONNECT.
+    Refused(Reason, String),
+    Publish(Publish),
+    /// The granted QoS, or why there is none.
+    SubAck(u16, Result<u8, String>),
+    UnsubAck(u16, Result<(), String>),
+    PubRel(u16),
+    Pong,
+}
+
+/// A CONNACK that accepts the client. The times, in seconds, replace those that it asked for.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Accepted {
+    pub has_session: bool,
+    pub session_expiry: Option<u32>,
+    pub keep_alive: Option<u16>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Publish {
+    pub topic: Bytes,
+    /// Empty if the packet has a defect.
+    pub payload: Bytes,
+    /// 0 if no acknowledgement is owed.
+    pub id: u16,
+    pub qos: u8,
+    pub is_duplicate: bool,
+    pub is_retained: bool,
+    pub defect: Option<Box<Defect>>,
+}
+
+/// Why only the topic and the id of a PUBLISH are known.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Defect {
+    /// The packet has this many bytes.
+    TooLarge(usize),
+    Malformed(String),
+}

@@ -1,0 +1,324 @@
+//! `kind = "mqtt"`: a subscriber that acknowledges a message only after Iggy has.
+//!
+//! ```text
+//! Closed ─▶ Dialing ─▶ Saving ─▶ Connecting ─▶ Open ─▶ Closing ─▶ Closed
+//! ```
+//!
+//! The broker's session is the position, so an acknowledgement waits for no save. This file runs
+//! the connection, [`session`] the subscriptions, and [`inbox`] the messages. The worker uses the
+//! codecs of the client crates and not their event loops, which cannot ping without reading, skip
+//! a packet, or change the filters of a session from an earlier process.
+
+pub(crate) mod decode;
+pub(crate) mod encode;
+mod inbox;
+pub(crate) mod io;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::inbox::Inbox;
+use self::io::{Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES};
+use self::session::Session;
+pub(super) use self::session::first_checkpoint;
+use super::io::{Action, SourceCtx, SourceEvent};
+use super::source::{
+    BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
+    Unsealed,
+};
+use super::worker_io::{WorkerEvent, WorkerRequest};
+use crate::config::{MqttPlan, SourceMode};
+use crate::statefile::routed::Checkpoint;
+use crate::status::reason;
+use crate::time::Millis;
+
+/// How long a stop waits for the broker to close the connection, which shows that it has read the
+/// last acknowledgements.
+pub(crate) const CLOSE_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Closed,
+    Dialing,
+    /// The checkpoint of [`Session::prepare`] is being saved.
+    Saving,
+    /// The CONNECT has no answer yet.
+    Connecting,
+    Open {
+        ping_at: Millis,
+        ping_every: Duration,
+    },
+    /// The last commit of an orderly stop waits for the end of the connection.
+    Closing {
+        until: Millis,
+    },
+}
+
+/// The MQTT source.
+pub(crate) struct Mqtt {
+    plan: Arc<MqttPlan>,
+    session: Session,
+    inbox: Inbox,
+    connection: ConnectionId,
+    phase: Phase,
+    /// Sent together at the end of the turn.
+    outgoing: Vec<Outgoing>,
+    is_reading: bool,
+    is_draining: bool,
+}
+
+impl Mqtt {
+    pub fn new(plan: Arc<MqttPlan>, saved: Option<&Checkpoint>) -> Result<Mqtt, CheckpointError> {
+        Ok(Mqtt {
+            session: Session::new(plan.clone(), saved)?,
+            inbox: Inbox::new(plan.clone()),
+            plan,
+            connection: 0,
+            phase: Phase::Closed,
+            outgoing: Vec::new(),
+            is_reading: false,
+            is_draining: false,
+        })
+    }
+
+    fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open { .. })
+    }
+
+    fn handle_worker(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: MqttEvent,
+    ) -> Result<(), SourceError> {
+        match (event, self.phase) {
+            (MqttEvent::Ended(..), Phase::Closing { .. }) => self.finish_closing(cx),
+            (_, Phase::Closed | Phase::Closing { .. }) => {}
+            (MqttEvent::Ended(reason, detail), _) => {
+                return Err(SourceError::Retry(reason, detail));
+            }
+            (MqttEvent::Dialed, _) => {
+                self.session.prepare();
+                self.phase = Phase::Saving;
+                cx.request(Action::SaveNow);
+            }
+            (MqttEvent::Packets(packets), _) => {
+                self.is_reading = false;
+                return packets.into_iter().try_for_each(|packet| self.handle_packet(cx, packet));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_packet(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        packet: Incoming,
+    ) -> Result<(), SourceError> {
+        match (packet, self.is_open()) {
+            (Incoming::Publish(publish), true) => self.inbox.push(cx.now.wall, publish),
+            (Incoming::Refused(reason, detail), _) => {
+                return Err(SourceError::Retry(reason, detail));
+            }
+            (Incoming::Accepted(accepted), false) => self.handle_accepted(cx, &accepted),
+            (Incoming::Accepted(_), true) | (_, false) => {
+                let detail = "the broker's packets do not begin with exactly one CONNACK";
+                return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail.to_owned()));
+            }
+            (Incoming::SubAck(id, granted), true) => {
+                self.session.handle_suback(cx.now.wall, id, granted);
+                cx.request(Action::Save);
+                self.report(cx);
+            }
+            (Incoming::UnsubAck(id, result), true) => {
+                match self.session.handle_unsuback(id, result) {
+                    Some(warning) => cx.warn(warning),
+                    None => cx.request(Action::Save),
+                }
+            }
+            // Its PUBREC followed Iggy's ack, perhaps on an earlier connection.
+            (Incoming::PubRel(id), true) => self.outgoing.push(Outgoing::PubComp(id)),
+            // A quiet connection that lasts ends a series of failures, too.
+            (Incoming::Pong, true) if cx.batch.producer().is_empty() => cx.request(Action::Moved),
+            (Incoming::Pong, true) => {}
+        }
+        Ok(())
+    }
+
+    fn handle_accepted(&mut self, cx: &mut SourceCtx<'_>, accepted: &Accepted) {
+        let ours = self.plan.keep_alive;
+        let keep_alive = accepted.keep_alive.filter(|it| *it > 0).map_or(ours, |it| it.min(ours));
+        let ping_every = Duration::from_secs(keep_alive.into()) / 2;
+        self.phase = Phase::Open { ping_at: cx.now.mono + ping_every, ping_every };
+        if let Some(kept) = accepted.session_expiry.filter(|it| *it < self.plan.session_expiry) {
+            cx.warn(format!("the broker lowers session_expiry_interval to {kept} s"));
+        }
+        if let Some(gap) = self.session.handle_accepted(cx.now.wall, accepted, &mut self.outgoing) {
+            cx.warn(gap.clone());
+            cx.request(Action::CountError(gap));
+        }
+        cx.request(Action::SaveNow);
+        self.report(cx);
+    }
+
+    fn report(&self, cx: &mut SourceCtx<'_>) {
+        if !self.is_draining {
+            let (reason, detail) = self.session.condition();
+            cx.request(Action::Report(reason, detail));
+        }
+    }
+
+    fn flush(&mut self, cx: &mut SourceCtx<'_>) {
+        if !self.outgoing.is_empty() {
+            ask(cx, MqttRequest::Send(std::mem::take(&mut self.outgoing)));
+        }
+    }
+
+    /// Ends the connection, and keeps the session with its subscriptions.
+    fn close(&mut self, cx: &mut SourceCtx<'_>) {
+        if self.is_open() {
+            self.outgoing.push(Outgoing::Disconnect);
+        }
+        self.flush(cx);
+        if !matches!(self.phase, Phase::Closed | Phase::Closing { .. }) {
+            ask(cx, MqttRequest::Close);
+        }
+        (self.phase, self.is_reading) = (Phase::Closed, false);
+        self.inbox.forget_acks();
+    }
+
+    fn finish_closing(&mut self, cx: &mut SourceCtx<'_>) {
+        self.phase = Phase::Closed;
+        cx.request(Action::Committed(Ok(())));
+    }
+}
+
+impl Source for Mqtt {
+    fn mode(&self) -> SourceMode {
+        SourceMode::Cdc
+    }
+
+    fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        self.inbox.start(cx);
+        (self.connection, self.phase) = (self.connection + 1, Phase::Dialing);
+        ask(cx, MqttRequest::Dial(self.connection));
+        Ok(())
+    }
+
+    fn handle_event(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        event: SourceEvent,
+    ) -> Result<(), SourceError> {
+        match event {
+            SourceEvent::Worker(WorkerEvent::Mqtt(id, event)) if id == self.connection => {
+                let result = self.handle_worker(cx, event);
+                if result.is_ok() || !self.is_draining {
+                    return result;
+                }
+                self.close(cx);
+            }
+            SourceEvent::Saved if self.phase == Phase::Saving => {
+                self.phase = Phase::Connecting;
+                ask(cx, MqttRequest::Send(vec![Outgoing::Connect]));
+                // It needs no credit, so that a lost session is recorded also with full buffers.
+                ask(cx, MqttRequest::ReadFirst);
+            }
+            SourceEvent::Credit { .. } if self.is_open() => {
+                self.is_reading = true;
+                ask(cx, MqttRequest::Read);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+        self.inbox.poll(cx)
+    }
+
+    fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        let now = cx.now.mono;
+        match &mut self.phase {
+            Phase::Open { ping_at, ping_every } => {
+                if *ping_at <= now {
+                    *ping_at = now + *ping_every;
+                    self.outgoing.push(Outgoing::Ping);
+                    self.session.retry(&mut self.outgoing);
+                }
+                cx.request(Action::Wake(*ping_at));
+            }
+            Phase::Closing { until } if now < *until => cx.request(Action::Wake(*until)),
+            Phase::Closing { .. } => self.finish_closing(cx),
+            _ => {}
+        }
+        self.flush(cx);
+        Ok(())
+    }
+
+    fn stop(&mut self, cx: &mut SourceCtx<'_>, stop: Stop) {
+        self.is_draining = stop == Stop::Drain;
+        if !(self.is_draining && self.is_open()) {
+            self.close(cx);
+        }
+    }
+
+    /// Only a new connection makes the broker send the discarded messages again.
+    fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
+        self.close(cx);
+        self.inbox.discard_waiting();
+    }
+
+    fn input(&self) -> Input {
+        let wants = self.is_open() && !self.is_reading && !self.inbox.has_waiting();
+        Input {
+            uses_credits: true,
+            // The broker's own window limits what a crash repeats.
+            ignores_window: true,
+            held: self.inbox.bytes(),
+            wanted: wants.then_some(READ_BYTES as u64),
+            reading: self.is_reading.then_some(READ_BYTES as u64),
+            ..Input::default()
+        }
+    }
+
+    fn unsealed(&self) -> Unsealed {
+        Unsealed { moves_position: self.inbox.has_open(), ..Unsealed::default() }
+    }
+
+    fn sealed(&mut self, id: BatchId, _: u64) {
+        self.inbox.seal(id);
+    }
+
+    fn acked(&mut self, below: BatchId) {
+        while let Some((arrived_at, acks)) = self.inbox.pop_due(below) {
+            self.session.record_delivery(arrived_at);
+            self.outgoing.push(Outgoing::Acks(acks));
+        }
+    }
+
+    fn checkpoint(&mut self) -> Checkpoint {
+        self.session.checkpoint()
+    }
+
+    fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
+        if self.is_draining && self.is_open() && !self.inbox.owes_acks() {
+            self.close(cx);
+            self.phase = Phase::Closing { until: cx.now.mono + CLOSE_WAIT };
+        } else {
+            cx.request(Action::Committed(Ok(())));
+        }
+    }
+
+    fn status(&self, _: Millis) -> SourceStatus {
+        let (position, gaps) = (self.session.position(), Some(self.session.gaps()));
+        let durable_position = position.clone();
+        SourceStatus { position, durable_position, gaps, ..SourceStatus::default() }
+    }
+}
+
+fn ask(cx: &mut SourceCtx<'_>, request: MqttRequest) {
+    cx.request(Action::Worker(WorkerRequest::Mqtt(request)));
+}

@@ -1,0 +1,201 @@
+//! What the broker holds for a source: whether its session has lasted, and its subscriptions.
+//!
+//! A CONNECT may replace a lost session by an empty one, which the next CONNECT finds present. So
+//! every filter is saved as unconfirmed before a CONNECT, and is subscribed again after a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::io::{Accepted, Outgoing};
+use crate::config::{MqttPlan, MqttProtocol};
+use crate::ingest::source::{CheckpointError, CheckpointFormat};
+use crate::statefile::routed::Checkpoint;
+use crate::status::reason::{self, Reason};
+use crate::time::UnixMicros;
+
+const FORMAT: CheckpointFormat = CheckpointFormat { kind: "mqtt", version: 1 };
+/// The packet id of a SUBSCRIBE is its position in the plan plus 1. Those of UNSUBSCRIBE follow.
+const FIRST_UNSUBSCRIBE: u16 = 1024;
+
+#[derive(Default, Serialize, Deserialize)]
+struct State {
+    client_id: String,
+    /// Every filter that the session may have, with its QoS if the broker has confirmed that.
+    filters: BTreeMap<String, Option<u8>>,
+    /// When the last acknowledged message arrived, or else when the first filter was subscribed.
+    delivered_at: Option<u64>,
+    /// The number of lost sessions.
+    gaps: u64,
+    /// The times between which the last of them may have lost messages.
+    last_gap: Option<(u64, u64)>,
+}
+
+pub(super) struct Session {
+    plan: Arc<MqttPlan>,
+    state: State,
+    /// The filters as they were before the CONNECT.
+    before: BTreeMap<String, Option<u8>>,
+    /// Subscriptions by their position in the plan: those that the session may lack, those that
+    /// the broker has refused with the cause, and those that it has lowered to QoS 0.
+    awaited: BTreeSet<usize>,
+    refused: BTreeMap<usize, String>,
+    lowered: BTreeSet<usize>,
+    /// The filter of each UNSUBSCRIBE without an answer.
+    removing: BTreeMap<u16, String>,
+    /// This connection has found the session lost.
+    is_lost: bool,
+    /// The broker ends the session with the connection.
+    is_transient: bool,
+}
+
+impl Session {
+    pub fn new(plan: Arc<MqttPlan>, saved: Option<&Checkpoint>) -> Result<Self, CheckpointError> {
+        Ok(Session {
+            plan,
+            state: saved.map(|it| FORMAT.decode::<State>(it)).transpose()?.unwrap_or_default(),
+            before: BTreeMap::new(),
+            awaited: BTreeSet::new(),
+            refused: BTreeMap::new(),
+            lowered: BTreeSet::new(),
+            removing: BTreeMap::new(),
+            is_lost: false,
+            is_transient: false,
+        })
+    }
+
+    /// The checkpoint must be saved between this call and the CONNECT.
+    pub fn prepare(&mut self) {
+        self.before.clone_from(&self.state.filters);
+        let configured = self.plan.subscriptions.iter().map(|it| it.filter.text().to_owned());
+        let all = self.before.keys().cloned().chain(configured);
+        self.state.filters = all.map(|filter| (filter, None)).collect();
+    }
+
+    /// Brings the subscriptions in line with the plan. Returns the gap if the session is lost.
+    pub fn handle_accepted(
+        &mut self,
+        now: UnixMicros,
+        accepted: &Accepted,
+        out: &mut Vec<Outgoing>,
+    ) -> Option<String> {
+        let (plan, state) = (&*self.plan, &mut self.state);
+        let is_resumed = accepted.has_session && state.client_id == plan.client_id;
+        state.client_id.clone_from(&plan.client_id);
+        let before = std::mem::take(&mut self.before);
+        if is_resumed {
+            state.filters.extend(before);
+        }
+        let since = state.delivered_at.take_if(|_| !is_resumed).filter(|_| !plan.clean_start);
+        if let Some(since) = since {
+            (state.gaps, state.last_gap) = (state.gaps + 1, Some((since, now.0)));
+        }
+        self.is_lost = since.is_some();
+        self.is_transient = !plan.clean_start && accepted.session_expiry == Some(0);
+        (self.awaited, self.refused, self.lowered) = Default::default();
+        // A broker that was killed may resume an older copy of the session, so subscribing again
+        // is safer. Only MQTT 3.1.1 then repeats the retained messages.
+        let is_harmless = plan.protocol == MqttProtocol::V5 || plan.skips_retained;
+        for (index, it) in plan.subscriptions.iter().enumerate() {
+            let is_confirmed = state.filters.get(it.filter.text()) == Some(&Some(it.qos));
+            self.awaited.extend((!is_confirmed).then_some(index));
+            out.extend((!is_confirmed || is_harmless).then(|| subscribe(index)));
+        }
+        // These come last, so that a topic of both an old and a new filter is never without one.
+        let is_old = |old: &&String| plan.subscriptions.iter().all(|it| it.filter.text() != *old);
+        let old = state.filters.keys().filter(is_old).cloned();
+        self.removing = (FIRST_UNSUBSCRIBE..=u16::MAX).zip(old).collect();
+        out.extend(self.removing.iter().map(|(id, old)| Outgoing::Unsubscribe(*id, old.clone())));
+        self.gap().filter(|_| self.is_lost)
+    }
+
+    pub fn handle_suback(&mut self, now: UnixMicros, id: u16, granted: Result<u8, String>) {
+        let index = usize::from(id).wrapping_sub(1);
+        let Some(it) = self.plan.subscriptions.get(index) else { return };
+        let is_lowered = granted == Ok(0) && it.qos > 0;
+        let confirmed = (granted.is_ok() && !is_lowered).then_some(it.qos);
+        self.state.filters.insert(it.filter.text().to_owned(), confirmed);
+        self.awaited.remove(&index);
+        self.lowered.extend(is_lowered.then_some(index));
+        if let Err(why) = granted {
+            self.refused.insert(index, why);
+        } else {
+            self.refused.remove(&index);
+            self.state.delivered_at.get_or_insert(now.0);
+        }
+    }
+
+    /// Returns a warning if the filter stays. The next connection tries again.
+    pub fn handle_unsuback(&mut self, id: u16, result: Result<(), String>) -> Option<String> {
+        let filter = self.removing.remove(&id)?;
+        let Err(why) = result else {
+            self.state.filters.remove(&filter);
+            return None;
+        };
+        Some(format!("the broker refuses to unsubscribe {filter:?}: {why}"))
+    }
+
+    /// Asks again for the subscriptions that were refused.
+    pub fn retry(&self, out: &mut Vec<Outgoing>) {
+        out.extend(self.refused.keys().copied().map(subscribe));
+    }
+
+    /// Messages that arrived at this time are acknowledged.
+    pub fn record_delivery(&mut self, arrived_at: UnixMicros) {
+        self.state.delivered_at = self.state.delivered_at.max(Some(arrived_at.0));
+    }
+
+    /// The condition of a source that is connected.
+    pub fn condition(&self) -> (Reason, String) {
+        let filter = |index: &usize| self.plan.subscriptions[*index].filter.text();
+        if let Some((index, why)) = self.refused.first_key_value() {
+            let detail = format!("the broker refuses the filter {:?}: {why}", filter(index));
+            (reason::SUBSCRIPTION_REFUSED, detail)
+        } else if let Some(index) = self.lowered.first() {
+            let detail = format!("the broker grants only QoS 0 for {:?}", filter(index));
+            (reason::DELIVERY_DOWNGRADED, detail)
+        } else if self.is_transient {
+            let detail = "the broker keeps no session after a connection has ended";
+            (reason::DELIVERY_DOWNGRADED, detail.to_owned())
+        } else if !self.awaited.is_empty() {
+            (reason::CONNECTING, "the broker has not confirmed every subscription".to_owned())
+        } else if let Some(gap) = self.gap().filter(|_| self.is_lost) {
+            (reason::SESSION_LOST, gap)
+        } else {
+            (reason::RUNNING, String::new())
+        }
+    }
+
+    fn gap(&self) -> Option<String> {
+        let [from, to] = <[u64; 2]>::from(self.state.last_gap?).map(UnixMicros);
+        Some(format!(
+            "the broker had lost the session: messages from {from} to {to} may be missing"
+        ))
+    }
+
+    pub fn gaps(&self) -> u64 {
+        self.state.gaps
+    }
+
+    /// What status shows in place of a position.
+    pub fn position(&self) -> String {
+        let gap = self.state.last_gap.map(|(from, to)| {
+            format!(", gap {} from {} to {}", self.state.gaps, UnixMicros(from), UnixMicros(to))
+        });
+        format!("session {}{}", self.plan.client_id, gap.unwrap_or_default())
+    }
+
+    pub fn checkpoint(&self) -> Checkpoint {
+        FORMAT.encode(&self.state, self.position())
+    }
+}
+
+fn subscribe(index: usize) -> Outgoing {
+    Outgoing::Subscribe(index as u16 + 1, index)
+}
+
+/// The checkpoint of a source that knows nothing of its session.
+pub(crate) fn first_checkpoint() -> Checkpoint {
+    FORMAT.encode(&State::default(), "no session".to_owned())
+}

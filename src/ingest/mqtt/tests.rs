@@ -1,0 +1,208 @@
+//! The source against a scripted worker, and the decoder on any bytes.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::decode::Decoder;
+use super::io::{Ack, Defect, Publish};
+use super::*;
+use crate::config::parse_mqtt;
+use crate::fanout::producer::Producer;
+use crate::fanout::writer::BatchWriter;
+use crate::statefile::routed::OpaqueCheckpoint;
+use crate::status::reason::Reason;
+use crate::time::Now;
+
+const KEYS: &str = "subscriptions = [{ filter = 'a/+' }]\nstream = 's'\ntopic = 't'\n";
+const V311: &str = "protocol = 'mqtt311'";
+/// A session with the filters `a/+` and `old`, and one gap.
+const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.mqtt");
+
+struct Rig {
+    source: Mqtt,
+    producer: Producer,
+    now: Now,
+    actions: Vec<Action>,
+}
+
+impl Rig {
+    fn new(keys: &str, saved: Option<&Checkpoint>) -> Rig {
+        let (plan, delivery) = parse_mqtt(&format!("{KEYS}{keys}")).unwrap();
+        let (source, producer) = (Mqtt::new(plan, saved).unwrap(), Producer::with_plan(delivery));
+        Rig { source, producer, now: Now::default(), actions: Vec::new() }
+    }
+
+    fn call<T>(&mut self, call: impl FnOnce(&mut Mqtt, &mut SourceCtx<'_>) -> T) -> T {
+        let batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
+        let (now, rng, actions) = (self.now, &mut fastrand::Rng::with_seed(1), &mut self.actions);
+        call(&mut self.source, &mut SourceCtx { now, rng, batch, is_idle: false, actions })
+    }
+
+    fn event(&mut self, event: MqttEvent) {
+        let event = SourceEvent::Worker(WorkerEvent::Mqtt(self.source.connection, event));
+        self.call(|source, cx| source.handle_event(cx, event)).unwrap();
+    }
+
+    fn receive(&mut self, packet: Incoming) {
+        self.event(MqttEvent::Packets(vec![packet]));
+    }
+
+    /// The packets that the source has sent by the end of this turn.
+    fn sent(&mut self) -> Vec<Outgoing> {
+        self.call(|source, cx| source.handle_timeout(cx)).unwrap();
+        let packets = |action| match action {
+            Action::Worker(WorkerRequest::Mqtt(MqttRequest::Send(packets))) => packets,
+            _ => Vec::new(),
+        };
+        self.actions.drain(..).flat_map(packets).collect()
+    }
+
+    /// Ends any connection and starts another, up to its CONNECT.
+    fn dial(&mut self) {
+        self.call(|source, cx| source.stop(cx, Stop::Suspend));
+        self.call(|source, cx| source.start(cx)).unwrap();
+        self.actions.clear();
+        self.event(MqttEvent::Dialed);
+        assert_eq!(self.sent(), []);
+        self.call(|source, cx| source.handle_event(cx, SourceEvent::Saved)).unwrap();
+        assert_eq!(self.sent(), [Outgoing::Connect]);
+    }
+
+    fn connect(&mut self, has_session: bool) -> Vec<Outgoing> {
+        self.dial();
+        self.receive(Incoming::Accepted(Accepted { has_session, ..Accepted::default() }));
+        self.sent()
+    }
+
+    /// Receives one message, and seals its batch.
+    fn publish(&mut self, batch: BatchId, (id, qos): (u16, u8), payload: &'static [u8]) {
+        let (topic, payload) = (Bytes::from_static(b"a/b"), Bytes::from_static(payload));
+        let publish = Publish { topic, payload, id, qos, is_duplicate: true, ..Publish::default() };
+        self.receive(Incoming::Publish(publish));
+        assert_eq!(self.call(|source, cx| source.poll(cx)).unwrap(), Polled::Seal);
+        assert!(self.source.unsealed().moves_position);
+        self.source.sealed(batch, 1);
+    }
+
+    fn reason(&self) -> Reason {
+        self.source.session.condition().0
+    }
+}
+
+fn golden() -> Checkpoint {
+    let (kind, bytes, display) = ("mqtt".into(), GOLDEN.into(), String::new());
+    Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display })
+}
+
+#[test]
+fn acks_follow_iggy_in_order_and_never_reach_a_later_connection() {
+    let mut rig = Rig::new("", None);
+    rig.connect(false);
+    rig.publish(0, (7, 1), b"x");
+    rig.publish(1, (8, 2), b"");
+    rig.publish(2, (9, 1), b"y");
+    assert_eq!((rig.sent(), rig.producer.open_messages()), (vec![], 2));
+    rig.source.acked(2);
+    let acks = |id, qos| Outgoing::Acks(vec![Ack { id, qos }]);
+    assert_eq!(rig.sent(), [acks(7, 1), acks(8, 2)]);
+    rig.connect(true);
+    rig.source.acked(3);
+    rig.receive(Incoming::PubRel(8));
+    assert_eq!((rig.sent(), rig.source.input().held), (vec![Outgoing::PubComp(8)], 0));
+}
+
+#[test]
+fn a_resumed_session_is_changed_only_where_it_differs_or_may_be_empty() {
+    let mut rig = Rig::new(V311, Some(&golden()));
+    assert_eq!(rig.connect(true), [Outgoing::Unsubscribe(1024, "old".into())]);
+    rig.receive(Incoming::UnsubAck(1024, Ok(())));
+    assert_eq!((rig.connect(true), rig.reason()), (vec![], reason::RUNNING));
+    // A crash after this CONNECT may leave a session without subscriptions.
+    rig.dial();
+    let mut rig = Rig::new(V311, Some(&rig.source.checkpoint()));
+    assert_eq!(rig.connect(true), [Outgoing::Subscribe(1, 0)]);
+    assert_eq!((rig.reason(), rig.source.session.gaps()), (reason::CONNECTING, 1));
+}
+
+#[test]
+fn a_lost_or_replaced_session_is_a_gap_unless_none_is_kept() {
+    let clean = "clean_start = true";
+    for (keys, has_session, gaps) in
+        [("", false, 2), ("client_id = 'x'", true, 2), (clean, false, 1)]
+    {
+        let mut rig = Rig::new(keys, Some(&golden()));
+        assert_eq!(rig.connect(has_session)[0], Outgoing::Subscribe(1, 0));
+        assert_eq!(rig.source.status(Millis(0)).gaps, Some(gaps), "{keys}");
+    }
+}
+
+#[test]
+fn less_than_was_asked_for_degrades_the_source_and_a_refusal_is_retried() {
+    let mut rig = Rig::new("", None);
+    rig.connect(false);
+    rig.receive(Incoming::SubAck(1, Err("NotAuthorized".into())));
+    assert_eq!(rig.reason(), reason::SUBSCRIPTION_REFUSED);
+    rig.now.mono = Millis(15_000);
+    assert_eq!(rig.sent(), [Outgoing::Ping, Outgoing::Subscribe(1, 0)]);
+    rig.receive(Incoming::SubAck(1, Ok(0)));
+    assert_eq!(rig.reason(), reason::DELIVERY_DOWNGRADED);
+    rig.dial();
+    let (has_session, session_expiry, keep_alive) = (true, Some(0), Some(2));
+    rig.receive(Incoming::Accepted(Accepted { has_session, session_expiry, keep_alive }));
+    rig.receive(Incoming::SubAck(1, Ok(1)));
+    rig.now.mono = Millis(16_000);
+    assert!(rig.sent().contains(&Outgoing::Ping));
+    assert_eq!(rig.reason(), reason::DELIVERY_DOWNGRADED);
+}
+
+/// The packets in `bytes`, which arrive in pieces of `step`, and whether an error follows them.
+fn decode(keys: &str, bytes: &[u8], step: usize) -> (Vec<Incoming>, bool) {
+    let plan = parse_mqtt(&format!("{KEYS}max_packet_bytes = 1024\n{keys}")).unwrap().0;
+    let (mut decoder, mut packets) = (Decoder::new(&plan), Vec::new());
+    for piece in bytes.chunks(step) {
+        decoder.buffer().extend_from_slice(piece);
+        while let Some(packet) = decoder.decode().transpose() {
+            let Ok(packet) = packet else { return (packets, true) };
+            packets.push(packet);
+        }
+    }
+    (packets, false)
+}
+
+#[test]
+fn an_oversized_or_malformed_publish_keeps_its_name_and_the_connection() {
+    let large = [&b"\x32\x80\x10\x00\x01t\x00\x05"[..], &[0xff; 2043]].concat();
+    let bytes = [&large[..], b"\x32\x07\x00\x01t\x00\x06\x01\xff", b"\xd0\x00"].concat();
+    for step in [1, 7, 5000] {
+        let (packets, has_failed) = decode("", &bytes, step);
+        let [Incoming::Publish(large), Incoming::Publish(bad), Incoming::Pong] = &packets[..]
+        else {
+            panic!("{packets:?}");
+        };
+        assert_eq!((&large.topic[..], large.id, bad.id, has_failed), (&b"t"[..], 5, 6, false));
+        assert_eq!(large.defect.as_deref(), Some(&Defect::TooLarge(2051)));
+        assert!(matches!(bad.defect.as_deref(), Some(Defect::Malformed(_))));
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(5), ..Default::default() })]
+
+    #[test]
+    fn any_packets_decode_alike_in_any_pieces(
+        packets in prop::collection::vec(
+            (
+                prop::sample::select(vec![0x20, 0x30, 0x32, 0x3d, 0x36, 0x62, 0x90, 0xb0, 0xe0_u8]),
+                prop::collection::vec(prop_oneof![6 => 0..4_u8, 2 => 4..43_u8, 1 => 0_u8..], 0..16),
+            ),
+            1..4,
+        ),
+        step in 1..9_usize,
+        keys in prop::sample::select(vec!["", V311, "include_metadata = true"]),
+    ) {
+        let frame = |(first, body): (u8, Vec<u8>)| [vec![first, body.len() as u8], body].concat();
+        let bytes: Vec<u8> = packets.into_iter().flat_map(frame).collect();
+        prop_assert_eq!(decode(keys, &bytes, step), decode(keys, &bytes, bytes.len()));
+    }
+}

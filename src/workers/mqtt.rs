@@ -1,0 +1,254 @@
+//! The thread that holds the connection of an MQTT source, and decides nothing.
+//!
+//! It reads only on request and writes meanwhile, so pings and acknowledgements pass while the
+//! source has no room for messages.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::Port;
+use crate::config::MqttPlan;
+use crate::ingest::mqtt::CLOSE_WAIT;
+use crate::ingest::mqtt::decode::Decoder;
+use crate::ingest::mqtt::encode::encode;
+use crate::ingest::mqtt::io::{
+    ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES,
+};
+use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::driver::access::read_trust_as;
+use crate::shard::mailbox::WorkerHandle;
+use crate::status::reason::{BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason, UPSTREAM_PROTOCOL};
+
+/// The wait before an event is offered again to a full mailbox.
+const RESEND_AFTER: Duration = Duration::from_millis(1);
+/// The most packets in one event, which bounds the memory that tiny ones take.
+const MAX_PACKETS: usize = 2048;
+
+type Failure = (Reason, String);
+/// The most packets to read, and how long the broker may be silent.
+type ReadLimits = (usize, Duration);
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// Starts the thread. It ends after the handle is dropped.
+pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle> {
+    let (runtime, (sender, requests)) = (runtime()?, unbounded_channel());
+    let thread = std::thread::Builder::new().name("tidegate-mqtt".to_owned());
+    thread.spawn(move || runtime.block_on(serve(plan, requests, port)))?;
+    Ok(Box::new(move |request| {
+        if let WorkerRequest::Mqtt(request) = request {
+            // The thread is gone only after a panic, which stops the daemon.
+            let _ = sender.send(request);
+        }
+    }))
+}
+
+/// Connects, and disconnects after the broker's answer. Blocks.
+pub(crate) fn probe(plan: &MqttPlan) -> Result<(), Failure> {
+    let runtime = runtime().map_err(|error| failed(plan, &error))?;
+    let outcome = runtime.block_on(async {
+        let mut stream = dial(plan).await?;
+        write(plan, &mut stream, vec![Outgoing::Connect]).await?;
+        match read(plan, &mut stream, &mut Decoder::new(plan), (1, plan.timeout)).await?.pop() {
+            Some(Incoming::Accepted(_)) => {
+                write(plan, &mut stream, vec![Outgoing::Disconnect]).await
+            }
+            Some(Incoming::Refused(reason, detail)) => Err((reason, detail)),
+            _ => Err((UPSTREAM_PROTOCOL, "the broker's first packet is no CONNACK".to_owned())),
+        }
+    });
+    // A lookup that has timed out may still run.
+    runtime.shutdown_background();
+    outcome
+}
+
+fn runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+async fn serve(plan: Arc<MqttPlan>, mut requests: UnboundedReceiver<MqttRequest>, port: Port) {
+    // Dropping the two senders closes the connection.
+    let mut current = None;
+    while let Some(request) = requests.recv().await {
+        // A send fails after the connection has ended, which its last event reports.
+        match (request, &current) {
+            (MqttRequest::Dial(id), _) => {
+                let (reads, writes) = (unbounded_channel(), unbounded_channel());
+                let connection = Connection { plan: plan.clone(), port: port.clone(), id };
+                tokio::spawn(connection.run(reads.1, writes.1));
+                current = Some((reads.0, writes.0));
+            }
+            (MqttRequest::ReadFirst, Some((reads, _))) => _ = reads.send((1, plan.timeout)),
+            (MqttRequest::Read, Some((reads, _))) => _ = reads.send((MAX_PACKETS, silence(&plan))),
+            (MqttRequest::Send(packets), Some((_, writes))) => _ = writes.send(packets),
+            (MqttRequest::Close, _) | (_, None) => current = None,
+        }
+    }
+    // The last packets may still be queued.
+    sleep(CLOSE_WAIT).await;
+}
+
+/// The source pings twice within `keep_alive`, so a live broker is never silent for this long.
+fn silence(plan: &MqttPlan) -> Duration {
+    Duration::from_secs(plan.keep_alive.into()).saturating_add(plan.timeout)
+}
+
+struct Connection {
+    plan: Arc<MqttPlan>,
+    port: Port,
+    id: ConnectionId,
+}
+
+impl Connection {
+    async fn run(
+        self,
+        reads: UnboundedReceiver<ReadLimits>,
+        writes: UnboundedReceiver<Vec<Outgoing>>,
+    ) {
+        let (reason, detail) = match dial(&self.plan).await {
+            Ok(stream) => {
+                self.emit(MqttEvent::Dialed).await;
+                let (reader, writer) = tokio::io::split(stream);
+                // The reader comes first, as a DISCONNECT says more than a failed write.
+                tokio::select! {
+                    biased;
+                    failure = self.serve_reads(reader, reads) => failure,
+                    failure = self.serve_writes(writer, writes) => failure,
+                }
+            }
+            Err(failure) => failure,
+        };
+        self.emit(MqttEvent::Ended(reason, detail)).await;
+    }
+
+    async fn serve_reads(
+        &self,
+        mut reader: impl AsyncRead + Unpin,
+        mut reads: UnboundedReceiver<ReadLimits>,
+    ) -> Failure {
+        let mut decoder = Decoder::new(&self.plan);
+        while let Some(limits) = reads.recv().await {
+            match read(&self.plan, &mut reader, &mut decoder, limits).await {
+                Ok(packets) => self.emit(MqttEvent::Packets(packets)).await,
+                Err(failure) => return failure,
+            }
+        }
+        // Closing a socket with unread input resets it, and the broker may then miss the last acks.
+        let _ = timeout(CLOSE_WAIT, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+        (BROKER_UNREACHABLE, "the connection is closed".to_owned())
+    }
+
+    async fn serve_writes(
+        &self,
+        mut writer: impl AsyncWrite + Unpin,
+        mut writes: UnboundedReceiver<Vec<Outgoing>>,
+    ) -> Failure {
+        while let Some(mut packets) = writes.recv().await {
+            while let Ok(more) = writes.try_recv() {
+                packets.extend(more);
+            }
+            if let Err(failure) = write(&self.plan, &mut writer, packets).await {
+                return failure;
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn emit(&self, event: MqttEvent) {
+        let mut event = WorkerEvent::Mqtt(self.id, event);
+        while let Err(returned) = self.port.send(event) {
+            event = returned;
+            sleep(RESEND_AFTER).await;
+        }
+    }
+}
+
+/// Reads the certificates anew each time, so that renewed ones need no restart.
+async fn dial(plan: &MqttPlan) -> Result<Box<dyn Stream>, Failure> {
+    let socket = within(plan, plan.timeout, TcpStream::connect((&*plan.host, plan.port))).await?;
+    socket.set_nodelay(true).map_err(|error| failed(plan, &error))?;
+    let Some(tls) = &plan.tls else { return Ok(Box::new(socket)) };
+    let identity = tls.identity.as_ref().map(|(chain, key)| (chain.as_path(), key.as_path()));
+    let trust = read_trust_as(&tls.server, identity).map_err(|it| (BROKER_TLS_FAILED, it.why))?;
+    let name = ServerName::try_from(tls.server.domain.as_ref().unwrap_or(&plan.host).clone());
+    let name = name.map_err(|error| (BROKER_TLS_FAILED, error.to_string()))?;
+    let handshake = TlsConnector::from(trust.config()).connect(name, socket);
+    let stream = within(plan, plan.timeout, handshake).await;
+    Ok(Box::new(stream.map_err(|(_, detail)| (BROKER_TLS_FAILED, detail))?))
+}
+
+async fn read(
+    plan: &MqttPlan,
+    reader: &mut (impl AsyncRead + Unpin),
+    decoder: &mut Decoder,
+    (most, silence): ReadLimits,
+) -> Result<Vec<Incoming>, Failure> {
+    let malformed = |why| (UPSTREAM_PROTOCOL, format!("{} sends no MQTT: {why}", plan.address()));
+    let mut packets = Vec::new();
+    loop {
+        while packets.len() < most {
+            let Some(packet) = decoder.decode().map_err(malformed)? else { break };
+            packets.push(packet);
+        }
+        if !packets.is_empty() {
+            return Ok(packets);
+        }
+        let mut room = decoder.buffer().limit(READ_BYTES);
+        if within(plan, silence, reader.read_buf(&mut room)).await? == 0 {
+            return Err(failed(plan, &io::ErrorKind::UnexpectedEof.into()));
+        }
+    }
+}
+
+async fn write(
+    plan: &MqttPlan,
+    writer: &mut (impl AsyncWrite + Unpin),
+    packets: Vec<Outgoing>,
+) -> Result<(), Failure> {
+    let mut bytes = BytesMut::new();
+    for packet in packets {
+        let invalid = |why| (UPSTREAM_PROTOCOL, format!("a packet cannot be encoded: {why}"));
+        encode(plan, packet, &mut bytes).map_err(invalid)?;
+    }
+    // A CONNECT holds the password.
+    let bytes = crate::secret::wiped(bytes.into());
+    within(plan, silence(plan), writer.write_all(&bytes)).await?;
+    within(plan, silence(plan), writer.flush()).await
+}
+
+async fn within<T>(
+    plan: &MqttPlan,
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> Result<T, Failure> {
+    match timeout(limit, work).await {
+        Ok(outcome) => outcome.map_err(|error| failed(plan, &error)),
+        Err(_) => Err((BROKER_UNREACHABLE, format!("{} is silent for {limit:?}", plan.address()))),
+    }
+}
+
+fn failed(plan: &MqttPlan, error: &io::Error) -> Failure {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+    let detail = match error.kind() {
+        BrokenPipe | ConnectionReset | UnexpectedEof => format!(
+            "{} has closed the connection; if that repeats, another client may use the client_id \
+             {:?}, or only one side uses TLS",
+            plan.address(),
+            plan.client_id
+        ),
+        _ => format!("{}: {error}", plan.address()),
+    };
+    (if is_tls { BROKER_TLS_FAILED } else { BROKER_UNREACHABLE }, detail)
+}
