@@ -70,7 +70,7 @@ pub(crate) use row_condition::row_condition;
 pub(crate) use secret::credential_problem;
 pub(crate) use sources::SourcePlan;
 pub(crate) use sources::capabilities::{Capabilities, LagUnit};
-pub(crate) use sources::file::{FilePlan, MAX_LINE_BYTES};
+pub(crate) use sources::file::{FileFormat, FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
 #[cfg(test)]
 pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;

@@ -128,7 +128,10 @@ fn names_of(route: &BoundRoute, row: &impl Columns) -> [Option<String>; 2] {
 
 fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
     let topic = "the sample counts as a message of the first topic in include";
-    let key = "a real message has a key, which is the number of its upstream partition";
+    let key = match plan.copies.is_empty() {
+        true => "a real message has a key, which stands for its file",
+        false => "a real message has a key, which is the number of its upstream partition",
+    };
     let steps = [(plan.copies.len() > 1, topic), (plan.is_keyed, key)];
     steps.into_iter().filter(|(applies, _)| *applies).map(|(_, step)| step.to_owned())
 }

@@ -1,27 +1,31 @@
 //! The reader thread of a file source. It lists, opens and reads files, and decides nothing.
 
+pub(crate) mod archive;
+mod candidates;
 mod walk;
 
-use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
+use self::archive::{MAGIC_BYTES, Stream};
+use self::candidates::{Candidate, Candidates};
 use super::Port;
 use crate::config::FilePlan;
 use crate::ingest::file::io::{
-    Comparison, Data, FileEvent, FileRequest, Found, HEAD_BYTES, Inode, Listing, MAX_LISTED,
+    Comparison, Data, FileEvent, FileRequest, Found, HEAD_BYTES, Inode, Listing, MAX_OPEN, Packing,
     Position, Scan, Skip, Skipped, TAIL_BYTES,
 };
+use crate::ingest::file::rotation::{self, Logs};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::driver::limits::raise_open_files;
 use crate::shard::mailbox::WorkerHandle;
@@ -30,16 +34,29 @@ use crate::shard::mailbox::WorkerHandle;
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 /// Bytes of one step of the search for a file's last newline.
 const SEARCH_BYTES: u64 = 64 << 10;
+/// A scan begins to measure no further archive once it has decoded this much.
+const MEASURE_BYTES: u64 = 64 << 20;
+/// What a decoder keeps beside one line: more than the two reads that search for its end.
+const HISTORY_BYTES: usize = 512 << 10;
 
-/// The descriptors that all file sources of the process keep open.
-static KEPT_OPEN: AtomicU64 = AtomicU64::new(0);
+/// The readers of the process, which share half of its descriptors.
+static READERS: AtomicUsize = AtomicUsize::new(0);
+
+/// The open files of a source. They outlast its thread, so that a reload loses no deleted file.
+#[derive(Clone, Default)]
+pub(super) struct OpenFiles(Arc<Mutex<HashMap<Inode, Arc<File>>>>);
+
+impl OpenFiles {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Inode, Arc<File>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// Starts the thread, which ends when the handle is dropped.
-pub(super) fn start(plan: Arc<FilePlan>, port: Port) -> io::Result<WorkerHandle> {
+pub(super) fn start(plan: Arc<FilePlan>, files: OpenFiles, port: Port) -> io::Result<WorkerHandle> {
     let (sender, requests) = crossbeam_channel::unbounded();
-    let reader = Reader::new(plan);
     let thread = std::thread::Builder::new().name("tidegate-file".to_owned());
-    thread.spawn(move || serve(reader, &requests, &port))?;
+    thread.spawn(move || serve(Reader::new(plan), &files, &requests, &port))?;
     Ok(Box::new(move |request| {
         if let WorkerRequest::File(request) = request {
             sender.send(request).expect("the thread runs while the handle exists");
@@ -47,9 +64,14 @@ pub(super) fn start(plan: Arc<FilePlan>, port: Port) -> io::Result<WorkerHandle>
     }))
 }
 
-fn serve(mut reader: Reader, requests: &Receiver<FileRequest>, port: &Port) {
+fn serve(mut reader: Reader, files: &OpenFiles, requests: &Receiver<FileRequest>, port: &Port) {
+    reader.open = files.lock().clone();
     for request in requests {
-        let mut event = WorkerEvent::File(reader.handle(request));
+        let event = reader.handle(request);
+        if matches!(event, FileEvent::Listed(_)) {
+            files.lock().clone_from(&reader.open);
+        }
+        let mut event = WorkerEvent::File(event);
         while let Err(returned) = port.send(event) {
             // The source sends no request before it has this answer.
             if let Err(RecvTimeoutError::Disconnected) = requests.recv_timeout(RESEND_AFTER) {
@@ -60,36 +82,41 @@ fn serve(mut reader: Reader, requests: &Receiver<FileRequest>, port: &Port) {
     }
 }
 
-/// A descriptor that counts in [`KEPT_OPEN`].
-struct Descriptor(File);
-
-impl Drop for Descriptor {
-    fn drop(&mut self) {
-        KEPT_OPEN.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A path and the file that it led to.
-struct Candidate {
-    path: PathBuf,
-    metadata: Metadata,
-    is_matched: bool,
+/// A file of the last listing. It is not read again while it is unchanged.
+struct Listed {
+    candidate: Candidate,
+    /// A read has shown a change for which the time stamps were too coarse.
+    is_stale: bool,
+    found: Found,
 }
 
 /// The files of one source.
 pub(crate) struct Reader {
     plan: Arc<FilePlan>,
     /// Half of the process's limit, which leaves the rest to sockets and state files.
-    max_open: u64,
-    open: HashMap<Inode, Descriptor>,
-    /// The files of the last listing, each with its change time. An unchanged one is not read.
-    listed: HashMap<Inode, ((i64, i64), Found)>,
+    max_open: usize,
+    open: HashMap<Inode, Arc<File>>,
+    /// The files that the present scan keeps open.
+    kept: HashSet<Inode>,
+    listed: HashMap<Inode, Listed>,
+    /// The archive that was read last.
+    stream: Option<(Inode, Stream)>,
+    /// Bytes that the present scan has decoded to measure archives.
+    measured: u64,
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        READERS.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Reader {
     pub fn new(plan: Arc<FilePlan>) -> Reader {
-        let max_open = raise_open_files().unwrap_or(0) / 2;
-        Reader { plan, max_open, open: HashMap::new(), listed: HashMap::new() }
+        READERS.fetch_add(1, Ordering::Relaxed);
+        let max_open = usize::try_from(raise_open_files().unwrap_or(0) / 2).unwrap_or(usize::MAX);
+        let (open, kept, listed) = Default::default();
+        Reader { plan, max_open, open, kept, listed, stream: None, measured: 0 }
     }
 
     pub fn handle(&mut self, request: FileRequest) -> FileEvent {
@@ -101,209 +128,236 @@ impl Reader {
         }
     }
 
-    fn read(&mut self, inode: Inode, at: u64, len: usize, buffer: Vec<u8>) -> io::Result<Data> {
-        let Descriptor(file) = self.open.get(&inode).ok_or(io::ErrorKind::NotFound)?;
-        let bytes = read_at(file, at, len, buffer)?;
-        let head = read_head(file)?;
-        // Time stamps are too coarse to show every change.
-        if let Some((changed, found)) = self.listed.get_mut(&inode)
-            && (found.head != head || bytes.len() < len)
-        {
-            *changed = (0, 0);
+    fn read(&mut self, inode: Inode, at: u64, len: usize, mut buffer: Vec<u8>) -> io::Result<Data> {
+        let listed = self.listed.get_mut(&inode).ok_or(io::ErrorKind::NotFound)?;
+        let file = match self.open.get(&inode) {
+            Some(file) => file,
+            None => &open(&listed.candidate.path, inode)?,
+        };
+        if !listed.found.is_archive() {
+            let (bytes, head) = (read_at(file, at, len, buffer)?, read_head(file)?);
+            listed.is_stale |= listed.found.head != head || bytes.len() < len;
+            return Ok(Data { bytes, head });
         }
-        Ok(Data { bytes, head })
+        let mut stream = match self.stream.take() {
+            Some((last, stream)) if last == inode && stream.reaches(at, len) => stream,
+            _ => Stream::open(file)?.ok_or(io::ErrorKind::InvalidData)?,
+        };
+        buffer.clear();
+        let history = self.plan.max_record_bytes() as usize + HISTORY_BYTES;
+        buffer.extend_from_slice(stream.read(at, len, history));
+        self.stream = Some((inode, stream));
+        Ok(Data { bytes: buffer, head: listed.found.head.clone() })
     }
 
     pub fn scan(&mut self, scan: &Scan) -> Listing {
-        let keep: HashSet<Inode> = scan.keep.iter().copied().collect();
-        self.open.retain(|inode, _| keep.contains(inode));
         let differing = scan.compare.iter().filter(|it| self.differs(it).unwrap_or(true));
         let differing = differing.map(|it| (it.copy, it.original)).collect();
+        self.close_unwanted(&scan.keep);
         let mut listing = Listing { differing, ..Listing::default() };
-        let mut seen = HashSet::new();
-        for Candidate { path, metadata, is_matched } in self.candidates(scan, &mut listing.skipped)
-        {
-            let (inode, path) = (inode_of(&metadata), Arc::<Path>::from(path));
-            if !seen.insert(inode) {
+        let (plan, mut seen) = (self.plan.clone(), HashSet::new());
+        let mut candidates = Candidates::new(scan);
+        let has_extension =
+            |it: &Candidate| rotation::unpacked(rotation::file_name(&it.path)).is_some();
+        let (archives, plain): (Vec<_>, Vec<_>) =
+            candidates.matched(&plan).into_iter().partition(has_extension);
+        let mut logs = Logs::default();
+        for candidate in plain {
+            let name = Arc::<Path>::from(&*candidate.path);
+            let candidate = Candidate { decodes: false, ..candidate };
+            if let Some(found) = self.list(candidate, scan, true, &mut seen, &mut listing) {
+                logs.add(&found.path, &name, false);
+                found.name = Some(name);
+            }
+        }
+        scan.followed.iter().for_each(|it| logs.add(&it.path, &it.name, it.is_rotated));
+        listing.files.iter_mut().for_each(|found| found.log = logs.known(&found.path));
+        let matched: HashSet<Inode> = archives.iter().map(|it| inode_of(&it.metadata)).collect();
+        for candidate in candidates.others(&logs, &plan, &seen) {
+            let log = logs.name_of(&candidate.path, &plan);
+            let is_due = log.is_some() && nanoseconds(candidate.metadata.modified()) >= scan.since;
+            let inode = inode_of(&candidate.metadata);
+            if has_extension(&candidate) && !candidate.decodes {
                 continue;
             }
-            match self.describe(&path, &metadata, keep.contains(&inode), scan.find_ends) {
-                Ok(found) => {
-                    listing.files.push(Found { name: is_matched.then_some(path), ..found })
-                }
-                Err(error) if is_absent(&error) => drop(seen.remove(&inode)),
-                Err(error) if is_matched || keep.contains(&inode) => {
-                    listing.skipped.push(unreadable(&path, Some(inode), &error));
-                }
-                Err(_) => {}
+            let name = matched.contains(&inode).then(|| Arc::from(&*candidate.path));
+            if let Some(found) = self.list(candidate, scan, is_due, &mut seen, &mut listing) {
+                (found.name, found.log) = (name.filter(|_| !found.is_archive()), log);
             }
         }
-        let unnamed: Vec<Inode> = self.open.keys().copied().filter(|it| seen.insert(*it)).collect();
-        for inode in unnamed {
-            let Descriptor(file) = &self.open[&inode];
-            let link = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
-            match file.metadata().and_then(|metadata| self.describe(&link, &metadata, true, false))
-            {
-                Ok(found) => listing.files.push(found),
-                Err(error) => listing.skipped.push(unreadable(&link, Some(inode), &error)),
+        for candidate in archives {
+            let name = Arc::from(&*candidate.path);
+            if let Some(found) = self.list(candidate, scan, true, &mut seen, &mut listing) {
+                found.name = (!found.is_archive()).then_some(name);
             }
         }
+        self.list_unnamed(scan, &mut seen, &mut listing);
         self.listed.retain(|inode, _| seen.contains(inode));
+        listing.skipped.append(&mut candidates.skipped);
         listing
     }
 
-    /// The regular files that are matched, searched or to be opened, the matched ones first.
-    fn candidates(&self, scan: &Scan, skipped: &mut Vec<Skipped>) -> Vec<Candidate> {
-        let mut candidates = Candidates::new(&scan.keep);
-        for pattern in &self.plan.paths {
-            walk::expand(Path::new(pattern.as_str()), &mut |path| {
-                let skip = match path {
-                    Ok(path) if self.plan.matches(&path) => candidates.add(path, true),
-                    Err((path, error)) if !is_absent(error) => Some(unreadable(path, None, error)),
-                    _ => None,
-                };
-                skipped.extend(skip.filter(|_| skipped.len() < MAX_LISTED));
-            });
-        }
-        for directory in &scan.search {
-            let why = match candidates.search(directory, &scan.keep) {
-                Ok(()) => continue,
-                Err(error) if is_absent(&error) => Skip::MissingDirectory,
-                Err(error) => Skip::Unreadable(error.to_string()),
-            };
-            skipped.push(Skipped { path: directory.clone(), inode: None, why });
-        }
-        let closed = scan.keep.iter().filter(|inode| !self.open.contains_key(inode));
-        for (_, found) in closed.filter_map(|inode| self.listed.get(inode)) {
-            candidates.add(found.path.to_path_buf(), false);
-        }
-        candidates.trim();
-        candidates.all.sort_by_key(|candidate| !candidate.is_matched);
-        candidates.all
+    fn close_unwanted(&mut self, keep: &[Inode]) {
+        let share = (self.max_open / READERS.load(Ordering::Relaxed).max(1)).clamp(1, MAX_OPEN);
+        let (first, rest) = keep.split_at(share.min(keep.len()));
+        // After a reload, the source learns only from this scan which files are deleted.
+        let inherited =
+            rest.iter().filter(|it| self.listed.is_empty() && self.open.contains_key(it));
+        self.kept = first.iter().chain(inherited).copied().collect();
+        self.open.retain(|inode, _| self.kept.contains(inode));
+        self.stream.take_if(|(inode, _)| !self.kept.contains(inode));
+        self.measured = 0;
     }
 
-    /// The file that `path` led to, without its name. It stays open if `is_kept`.
-    fn describe(
+    /// Adds a file to the listing, unless it is `seen`. An error is listed if the file `is_due`.
+    fn list<'a>(
         &mut self,
-        path: &Path,
-        metadata: &Metadata,
-        is_kept: bool,
-        find_end: bool,
-    ) -> io::Result<Found> {
-        let (inode, changed) = (inode_of(metadata), (metadata.ctime(), metadata.ctime_nsec()));
-        let known = self.listed.get(&inode).filter(|_| !find_end);
-        if let Some((was_changed, found)) = known
-            && (*was_changed, found.size, found.is_open) == (changed, metadata.len(), is_kept)
+        candidate: Candidate,
+        scan: &Scan,
+        is_due: bool,
+        seen: &mut HashSet<Inode>,
+        listing: &'a mut Listing,
+    ) -> Option<&'a mut Found> {
+        let (inode, path) = (inode_of(&candidate.metadata), candidate.path.clone());
+        if !seen.insert(inode) {
+            return None;
+        }
+        match self.describe(candidate, scan) {
+            Ok(found) => {
+                listing.files.push(found);
+                return listing.files.last_mut();
+            }
+            Err(error) if is_absent(&error) => _ = seen.remove(&inode),
+            Err(error) if is_due || self.kept.contains(&inode) => {
+                listing.skipped.push(unreadable(&path, Some(inode), &error));
+            }
+            Err(_) => {}
+        }
+        None
+    }
+
+    /// Adds the open files to which no path has led.
+    fn list_unnamed(&mut self, scan: &Scan, seen: &mut HashSet<Inode>, listing: &mut Listing) {
+        let unnamed: Vec<Inode> =
+            self.open.keys().copied().filter(|it| !seen.contains(it)).collect();
+        for inode in unnamed {
+            let file = &self.open[&inode];
+            let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+            match file.metadata() {
+                Ok(metadata) => {
+                    let candidate = Candidate { path, metadata, decodes: true };
+                    self.list(candidate, scan, true, seen, listing);
+                }
+                Err(error) => listing.skipped.push(unreadable(&path, Some(inode), &error)),
+            }
+        }
+    }
+
+    /// The file that a path led to, without its names. It stays open if it is to be kept.
+    fn describe(&mut self, candidate: Candidate, scan: &Scan) -> io::Result<Found> {
+        let Candidate { path, metadata, decodes } = &candidate;
+        let inode = inode_of(metadata);
+        let is_kept = self.kept.contains(&inode);
+        let stamp = |it: &Metadata| (it.ctime(), it.ctime_nsec(), it.len(), it.nlink());
+        if let Some(Listed { candidate: last, is_stale: false, found }) = self.listed.get(&inode)
+            && (stamp(&last.metadata), last.decodes) == (stamp(metadata), *decodes)
+            && (last.path.as_os_str(), found.is_open) == (path.as_os_str(), is_kept)
+            && !(scan.find_ends || is_kept && found.packing == Packing::Unmeasured)
         {
             return Ok(found.clone());
         }
-        if is_kept && !self.open.contains_key(&inode) {
-            self.open.insert(inode, self.keep_open(open(path, inode)?)?);
+        let file = self.open.get(&inode).cloned().map_or_else(|| open(path, inode), Ok)?;
+        if is_kept {
+            self.open.insert(inode, file.clone());
         }
-        let file = match self.open.get(&inode) {
-            Some(Descriptor(file)) => file,
-            None => &open(path, inode)?,
-        };
-        let head = read_head(file)?;
+        let head = read_head(&file)?;
         // The head is read later than the size, and the two must agree.
         let size = match head.len() {
             HEAD_BYTES => metadata.len().max(HEAD_BYTES as u64),
             len => len as u64,
         };
-        let real = fs::canonicalize(path).map(Arc::from);
-        let found = Found {
+        let last_path = || {
+            let listed = self.listed.get(&inode).map(|it| &it.found.path);
+            listed
+                .or_else(|| Some(&scan.followed.iter().find(|it| it.inode == inode)?.path))
+                .cloned()
+        };
+        let mut found = Found {
             inode,
             created: nanoseconds(metadata.created()),
             modified: nanoseconds(metadata.modified()),
             size,
             head,
-            path: real.or_else(|error| known.map(|(_, found)| found.path.clone()).ok_or(error))?,
+            path: fs::canonicalize(path)
+                .map(Arc::from)
+                .or_else(|error| last_path().ok_or(error))?,
             name: None,
+            log: None,
+            packing: Packing::Plain,
+            is_deleted: metadata.nlink() == 0,
             is_open: is_kept,
-            end: if find_end { last_line_end(file, size)? } else { Position::default() },
+            end: Position::default(),
         };
-        self.listed.insert(inode, (changed, Found { end: Position::default(), ..found.clone() }));
-        Ok(found)
-    }
-
-    fn keep_open(&self, file: File) -> io::Result<Descriptor> {
-        let (descriptor, max) = (Descriptor(file), self.max_open);
-        if KEPT_OPEN.fetch_add(1, Ordering::Relaxed) < max {
-            return Ok(descriptor);
+        if *decodes {
+            self.unpack(&file, metadata.len(), &mut found)?;
         }
-        let text = format!("{max} files are open, which is half of the limit (ulimit -Hn)");
-        Err(io::Error::other(text))
+        let finds_end = scan.find_ends && !found.is_archive();
+        let end = if finds_end { last_line_end(&file, size)? } else { Position::default() };
+        self.listed.insert(inode, Listed { candidate, is_stale: false, found: found.clone() });
+        Ok(Found { end, ..found })
     }
 
-    /// `None` if a file is not open or cannot be read.
-    fn differs(&self, pair: &Comparison) -> Option<bool> {
-        let (copy, original) = (&self.open.get(&pair.copy)?.0, &self.open.get(&pair.original)?.0);
-        let start = copy.metadata().ok()?.len().saturating_sub(HEAD_BYTES as u64);
-        let last = read_at(copy, start, HEAD_BYTES, Vec::new()).ok()?;
-        let differs = read_at(original, start, last.len(), Vec::new()).ok()? != last;
-        Some(differs && position_at(original, pair.position.offset).ok()? == pair.position)
-    }
-}
-
-/// The paths of one scan. Above [`MAX_LISTED`] it keeps the followed files and the newest others.
-struct Candidates {
-    all: Vec<Candidate>,
-    /// Inode numbers without their devices, which a reboot may renumber.
-    followed: HashSet<u64>,
-}
-
-impl Candidates {
-    fn new(keep: &[Inode]) -> Candidates {
-        Candidates { all: Vec::new(), followed: keep.iter().map(|inode| inode.number).collect() }
-    }
-
-    /// Adds a regular file. Returns why anything else that exists is left out.
-    fn add(&mut self, path: PathBuf, is_matched: bool) -> Option<Skipped> {
-        let why = match fs::metadata(&path) {
-            Ok(metadata) if metadata.is_file() => {
-                self.all.push(Candidate { path, metadata, is_matched });
-                if self.all.len() >= 2 * MAX_LISTED {
-                    self.trim();
-                }
-                return None;
+    /// If the file of `len` bytes is an archive, describes its content in place of its bytes.
+    fn unpack(&mut self, file: &Arc<File>, len: u64, found: &mut Found) -> io::Result<()> {
+        if let Some(Listed { candidate, found: last, .. }) = self.listed.get(&found.inode)
+            && (candidate.metadata.len(), last.modified) == (len, found.modified)
+            && (last.created == found.created)
+            && (matches!(last.packing, Packing::Whole | Packing::Partial)
+                || last.is_archive() && (!found.is_open || self.measured >= MEASURE_BYTES))
+        {
+            (found.head, found.size, found.packing) = (last.head.clone(), last.size, last.packing);
+            return Ok(());
+        }
+        let Some(mut stream) = Stream::open(file)? else {
+            let has_extension = rotation::unpacked(rotation::file_name(&found.path)).is_some();
+            if has_extension && found.head.len() < MAGIC_BYTES {
+                (found.head, found.size, found.packing) = (Bytes::new(), 0, Packing::Partial);
             }
-            Ok(metadata) if metadata.is_dir() => Skip::Directory,
-            Ok(_) => Skip::Special,
-            Err(error) if is_absent(&error) => return None,
-            Err(error) => Skip::Unreadable(error.to_string()),
+            return Ok(());
         };
-        Some(Skipped { path: path.into(), inode: None, why })
+        found.head = Bytes::copy_from_slice(stream.read(0, HEAD_BYTES, 0));
+        if found.is_open && self.measured < MEASURE_BYTES {
+            stream.measure();
+            self.measured += stream.end();
+        }
+        (found.size, found.packing) = match stream.is_whole {
+            None => (0, Packing::Unmeasured),
+            Some(true) => (stream.end(), Packing::Whole),
+            Some(false) => (stream.end(), Packing::Partial),
+        };
+        Ok(())
     }
 
-    /// Adds the files of a directory. An empty one on a device without any followed file is taken
-    /// for a mount point, and counts as absent.
-    fn search(&mut self, directory: &Path, followed: &[Inode]) -> io::Result<()> {
-        // The dot fails if the directory can be listed but not entered.
-        let device = fs::metadata(directory.join("."))?.dev();
-        let mut is_mounted = followed.iter().any(|inode| inode.device == device);
-        for entry in fs::read_dir(directory)? {
-            self.add(entry?.path(), false);
-            is_mounted = true;
-        }
-        is_mounted.then_some(()).ok_or_else(|| io::ErrorKind::NotFound.into())
-    }
-
-    fn trim(&mut self) {
-        if self.all.len() > MAX_LISTED {
-            let rank = |it: &Metadata| Reverse((self.followed.contains(&it.ino()), it.mtime()));
-            self.all.sort_by_key(|candidate| rank(&candidate.metadata));
-            self.all.truncate(MAX_LISTED);
-        }
+    /// `None` if a file cannot be read.
+    fn differs(&mut self, pair: &Comparison) -> Option<bool> {
+        let Listed { found, .. } = self.listed.get(&pair.copy)?;
+        let start = found.size.saturating_sub(HEAD_BYTES as u64);
+        let mut read = |inode, at, len| Some(self.read(inode, at, len, Vec::new()).ok()?.bytes);
+        let last = read(pair.copy, start, HEAD_BYTES)?;
+        let differs = read(pair.original, start, last.len())? != last;
+        let (offset, len) = (pair.position.offset, pair.position.tail_len());
+        let tail = read(pair.original, offset - len as u64, len)?;
+        Some(differs && Position::new(offset, &tail) == pair.position)
     }
 }
 
 /// Opens `path` if it still leads to `inode`. A FIFO that has taken its place does not block.
-fn open(path: &Path, inode: Inode) -> io::Result<File> {
+fn open(path: &Path, inode: Inode) -> io::Result<Arc<File>> {
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let file = File::options().read(true).custom_flags(flags).open(path)?;
     let metadata = file.metadata()?;
     let is_same = metadata.is_file() && inode_of(&metadata) == inode;
-    is_same.then_some(file).ok_or_else(|| io::ErrorKind::NotFound.into())
+    is_same.then(|| Arc::new(file)).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 /// Reads `len` bytes, or up to the end of the file, into `buffer`.

@@ -44,6 +44,7 @@ pub(crate) struct Workers {
     pinned: Vec<u16>,
     /// The threads that supervise a child process.
     plugins: BTreeMap<SourceKey, JoinHandle<()>>,
+    files: BTreeMap<SourceKey, file::OpenFiles>,
 }
 
 impl Workers {
@@ -63,6 +64,11 @@ impl Workers {
         self.listeners.disconnect(source);
     }
 
+    /// Closes the files of a source that another member of the group takes over.
+    pub fn close_files(&mut self, source: &SourceKey) {
+        self.files.remove(source);
+    }
+
     /// Whether the child process of the source's plug-in may still run.
     pub fn has_child(&self, source: &str) -> bool {
         self.plugins.get(source).is_some_and(|thread| !thread.is_finished())
@@ -80,6 +86,8 @@ impl Workers {
             // After a panic of that thread the daemon is stopping.
             let _ = thread.join();
         }
+        let files = config.routed.iter().filter(|it| matches!(it.source, SourcePlan::File(_)));
+        self.files.retain(|key, _| files.clone().any(|it| it.delivery.key == *key));
         self.requests = requests;
         self.listeners.reload(config, &self.requests);
         self.listen(config)
@@ -97,7 +105,10 @@ impl Workers {
             SourcePlan::RoutedMirror(plan) => {
                 link::start(plan.from.clone(), resolver, port).map(Some)
             }
-            SourcePlan::File(plan) => file::start(plan.clone(), port).map(Some),
+            SourcePlan::File(files) => {
+                let open = self.files.entry(plan.delivery.key.clone()).or_default();
+                file::start(files.clone(), open.clone(), port).map(Some)
+            }
             SourcePlan::Http(plan) => Ok(Some(self.listeners.connect(&plan.key, port))),
             SourcePlan::Mqtt(plan) => mqtt::start(plan.clone(), port).map(Some),
             SourcePlan::Plugin(plugin) => {

@@ -1,6 +1,8 @@
 //! `kind = "file"` with the real binary and real files: lines, rotation, restarts and kills.
 
+mod containers;
 mod places;
+mod siblings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,6 +19,7 @@ use crate::support::stage::{Got, got_in, limit};
 use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, Port, eventually, seed, unique_topic, when};
 
 const GZIP: &[u8] = b"\x1f\x8b\x08\x00\n\x00garbage\n";
+const LZ4: &[u8] = b"\x04\x22\x4d\x18\n\x00garbage\n";
 
 struct Rig {
     home: Home,
@@ -215,7 +218,7 @@ fn files_with_the_same_content_are_each_sent_under_ids_of_their_own() {
     rig.wait_for(2);
     daemon.stop();
     fs::remove_file(rig.path("a.log")).expect("removed");
-    rig.append("a.log", "same\nmore\n");
+    rig.append("c.log", "same\nmore\n");
     rig.expect(rig.start(), "same\nsame\nsame\nmore\n");
     let ids: BTreeSet<u128> = rig.messages().iter().map(|it| it.id).collect();
     assert_eq!(ids.len(), 4);
@@ -232,7 +235,7 @@ fn links_are_read_once_and_other_kinds_of_file_are_skipped() {
     fs::create_dir(rig.path("directory")).expect("created");
     assert!(Command::new("mkfifo").arg(rig.path("fifo")).status().expect("mkfifo").success());
     rig.append("old.gz", GZIP);
-    rig.append("late.gz", "");
+    rig.append("late", "");
     rig.append(".hidden", "hidden\n");
     let (code, said) = rig.run(&["check"]);
     assert_eq!(code, 0, "{said}");
@@ -241,8 +244,8 @@ fn links_are_read_once_and_other_kinds_of_file_are_skipped() {
     }
     let daemon = rig.start();
     rig.wait_for(3);
-    rig.append("late.gz", GZIP);
-    daemon.says("late.gz is skipped: it is compressed");
+    rig.append("late", LZ4);
+    daemon.says("late is skipped: it is compressed");
     rig.append("wide", b"\xff\xfea\x00\n\x00");
     routed(&daemon, "the reason", |it| it["reason"] == "file_unreadable");
     let (code, said) = rig.run(&["check"]);
@@ -284,10 +287,9 @@ fn lost_bytes_are_counted_and_deleted_files_are_forgotten() {
     daemon.says("120 bytes at offset 0");
     rig.wait_for(1);
     fs::remove_file(rig.path("a.log")).expect("removed");
-    daemon.says("10 bytes at offset 4");
     let shown = routed(&daemon, "no file", |it| it["files"]["followed"] == 0);
-    assert_eq!(shown["files"]["lost_bytes"], 130);
-    rig.expect(daemon, "new\n");
+    assert_eq!(shown["files"]["lost_bytes"], 120);
+    rig.expect(daemon, "new\nno newline\n");
 }
 
 #[test]
@@ -466,24 +468,21 @@ fn random_bytes_in_random_pieces_are_split_at_every_newline() {
 }
 
 #[test]
-fn files_above_the_limits_wait_for_a_place() {
-    for (script, count, cause) in
-        [("true", 1_001, "at most 1000 files"), ("ulimit -n 128", 65, "half of the limit")]
-    {
-        let rig = Rig::new("*", "rotate_wait = \"10ms\"");
-        (0..count)
-            .for_each(|number| rig.append(&format!("{number:04}"), lines(number..number + 1)));
-        let mut command = Command::new("sh");
-        let script = format!("{script} && exec \"$0\" \"$@\"");
-        command.args(["-c", &script, env!("CARGO_BIN_EXE_tidegate")]);
-        let daemon = Daemon::start_command(command, &rig.home, &[]);
-        let is_waiting = |it: &Value| it["detail"].as_str().is_some_and(|it| it.contains(cause));
-        let shown = routed(&daemon, cause, |it| is_waiting(it) && it["messages"] == count - 1);
-        assert_eq!(shown["reason"], "file_unreadable");
-        fs::remove_file(rig.path("0000")).expect("removed");
-        routed(&daemon, "the last", |it| it["status"] == "Running" && it["messages"] == count);
-        daemon.stop();
-    }
+fn files_above_the_limit_of_descriptors_take_turns_and_are_watched_while_closed() {
+    let rig = Rig::new("*", "");
+    (0..150).for_each(|number| rig.append(&format!("{number:04}"), lines(number..number + 1)));
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -n 128 && exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_tidegate")]);
+    let daemon = Daemon::start_command(command, &rig.home, &[]);
+    routed(&daemon, "every file", |it| it["status"] == "Running" && it["messages"] == 150);
+    rig.append("0000", lines(150..151));
+    rig.rename("0001", ".0001");
+    rig.append(".0001", lines(151..152));
+    rig.wait_for(152);
+    daemon.stop();
+    let mut arrived: Vec<String> = rig.text().lines().map(|line| format!("{line}\n")).collect();
+    arrived.sort();
+    assert_eq!(arrived.concat(), lines(0..152));
 }
 
 #[test]
@@ -496,16 +495,14 @@ fn the_benchmark_reports_a_ratio_and_the_memory() {
 }
 
 #[test]
-fn a_renamed_file_keeps_its_place_while_others_wait_for_one() {
-    let rig = Rig::new("*.log", "");
-    (1..1_000).for_each(|number| rig.append(&format!("{number}.log"), ""));
-    rig.append("app.log", lines(0..1));
+fn ten_thousand_old_files_do_not_block_the_newest() {
+    let rig = Rig::new("*.log", "initial_offset = \"latest\"");
+    (0..10_000).for_each(|number| rig.append(&format!("app-{number:05}.log"), "old\n"));
     let daemon = rig.start();
-    routed(&daemon, "the line", |it| it["messages"] == 1 && it["files"]["backlog_bytes"] == 0);
-    rig.rename("app.log", "app.log.1");
-    rig.append("app.log", "");
-    routed(&daemon, "the file that waits", |it| it["reason"] == "file_unreadable");
-    rig.append("app.log.1", lines(1..2));
+    routed(&daemon, "the files", |it| it["files"]["followed"] == 10_000);
+    rig.append("app-09999.log", lines(0..1));
+    rig.wait_for(1);
+    rig.append("app-00000.log", lines(1..2));
     rig.expect(daemon, &lines(0..2));
 }
 

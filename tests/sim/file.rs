@@ -28,6 +28,7 @@ struct Generation {
     /// The label of each line, the offset of its end, and whether it came after the rotation.
     lines: Vec<(Vec<u8>, u64, bool)>,
     rotated_at: Option<u64>,
+    is_renamed: bool,
 }
 
 pub struct Logs {
@@ -132,18 +133,28 @@ impl Logs {
         }
         self.acts_left -= 1;
         let (now, at) = (world.agenda.now(), self.rng.usize(0..self.generations.len()));
-        let Generation { log, name, bytes, lines, rotated_at } = &self.generations[at];
+        let Generation { log, name, bytes, lines, rotated_at, is_renamed } = &self.generations[at];
         let is_delivered = lines.iter().all(|(label, ..)| self.arrived.contains_key(label));
-        // Nobody can follow a file that is rotated away before its head was saved.
-        let is_known = saved_offset_of(&self.checked, bytes).is_some();
+        // Siblings from before the first save count as older than the first start. With a glob
+        // that matches rotated files, their order is only known once their heads are saved.
+        let is_known = match self.matches_all {
+            true => saved_offset_of(&self.checked, bytes).is_some(),
+            false => !self.checked.is_empty() && !bytes.is_empty(),
+        };
         match (*rotated_at, self.rng.u8(0..3)) {
             (None, 0) if is_known => self.rotate(world, at),
+            (Some(then), 0) if now - then > ROTATION && !name.ends_with(".gz") => {
+                let archive = format!("{name}.gz");
+                world.story.tell(|| format!("{name} is compressed"));
+                self.files.compress(name, &archive, self.rng.bool());
+                self.generations[at].name = archive;
+            }
             (Some(then), _) if now - then > ROTATION && is_delivered => {
                 world.story.tell(|| format!("{name} is deleted"));
                 self.files.delete(name);
                 self.generations.remove(at);
             }
-            (Some(then), _) if now - then <= ROTATION && name.contains("renamed") => {
+            (Some(then), _) if now - then <= ROTATION && *is_renamed => {
                 self.write(at, 2);
             }
             _ => {
@@ -158,9 +169,10 @@ impl Logs {
     fn rotate(&mut self, world: &mut World, at: usize) {
         let (old, is_copy) = (&mut self.generations[at], self.rng.bool());
         let (log, how) = (old.log, if is_copy { "copied" } else { "renamed" });
-        old.name = format!("{}.{how}{}", name_of(log), self.acts_left);
+        (old.name, old.is_renamed) =
+            (format!("{}-{}", name_of(log), 20260999 - self.acts_left), !is_copy);
         old.rotated_at = Some(world.agenda.now());
-        world.story.tell(|| format!("{} with {} bytes", old.name, old.bytes.len()));
+        world.story.tell(|| format!("{} is {how} with {} bytes", old.name, old.bytes.len()));
         if is_copy {
             self.files.create(&old.name, &old.bytes);
             self.copied = Some(log);
@@ -173,7 +185,8 @@ impl Logs {
 
     fn begin(&mut self, log: usize) {
         let (name, bytes, lines) = (name_of(log), Vec::new(), Vec::new());
-        self.generations.push(Generation { log, name, bytes, lines, rotated_at: None });
+        let (rotated_at, is_renamed) = (None, false);
+        self.generations.push(Generation { log, name, bytes, lines, rotated_at, is_renamed });
     }
 
     fn write(&mut self, at: usize, count: u32) {

@@ -5,16 +5,22 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::ingest::file::io::{
-    Comparison, Data, FileEvent, FileRequest, Found, HEAD_BYTES, Inode, Listing, Position, Scan,
+    Comparison, Data, FileEvent, FileRequest, Found, HEAD_BYTES, Inode, Listing, Packing, Position,
+    Scan,
 };
+use crate::ingest::file::rotation::bases;
 
 const DIRECTORY: &str = "/logs";
+/// Modification times count from here, which is after any first start.
+const EPOCH: u64 = 1 << 62;
 
 #[derive(Default)]
 struct Node {
     bytes: Vec<u8>,
     created: u64,
     modified: u64,
+    /// It is listed as an archive of `bytes`.
+    is_archive: bool,
     /// The name that it has, or had last.
     name: String,
 }
@@ -60,6 +66,17 @@ impl FileSystem {
         self.names.insert(to.into(), number);
     }
 
+    /// Replaces a file by its archive, which gets a new time unless it `keeps_time`.
+    pub fn compress(&mut self, from: &str, to: &str, keeps_time: bool) {
+        let Node { bytes, modified, .. } = &self.nodes[&self.names[from]];
+        let (bytes, modified) = (bytes.clone(), *modified);
+        self.create(to, &bytes);
+        let node = self.nodes.get_mut(&self.names[to]).expect("its node");
+        (node.is_archive, node.modified) =
+            (true, if keeps_time { modified } else { node.modified });
+        self.delete(from);
+    }
+
     pub fn delete(&mut self, name: &str) {
         self.names.remove(name);
     }
@@ -94,7 +111,7 @@ impl FileSystem {
         let device = self.device;
         let is_kept = |number: u64| scan.keep.contains(&Inode { device, number });
         self.open.retain(|number| is_kept(*number));
-        let bytes = |it: &Inode| self.open.get(&it.number).map(|n| &self.nodes[n].bytes);
+        let bytes = |it: &Inode| self.nodes.get(&it.number).map(|node| &node.bytes);
         let differs = |Comparison { copy, original, position }: &&Comparison| {
             bytes(copy).zip(bytes(original)).is_none_or(|(copy, all)| {
                 let before = slice(all, 0, position.offset as usize);
@@ -106,18 +123,28 @@ impl FileSystem {
         let mut files = Vec::new();
         for (&number, node) in &self.nodes {
             let is_linked = self.names.get(&node.name) == Some(&number);
-            let is_named = is_linked && is_matched(&node.name);
-            let is_searched = is_linked && (!scan.search.is_empty() || is_kept(number));
-            if !is_named && !is_searched && !self.open.contains(&number) {
+            let is_named = is_linked && !node.is_archive && is_matched(&node.name);
+            if !is_linked && !self.open.contains(&number) {
                 continue;
             }
             self.open.extend(is_kept(number).then_some(number));
             let path: Arc<Path> = Path::new(DIRECTORY).join(&node.name).into();
+            let base = bases(node.name.as_bytes()).next().filter(|_| is_linked);
+            let log =
+                base.map(|it| Path::new(DIRECTORY).join(String::from_utf8(it).expect("text")));
+            let packing = match (node.is_archive, is_kept(number)) {
+                (false, _) => Packing::Plain,
+                (true, false) => Packing::Unmeasured,
+                (true, true) => Packing::Whole,
+            };
             files.push(Found {
+                log: log.map(Arc::from),
+                packing,
+                is_deleted: !is_linked,
                 inode: Inode { device, number },
                 created: node.created,
-                modified: node.modified,
-                size: node.bytes.len() as u64,
+                modified: EPOCH + node.modified,
+                size: if packing == Packing::Unmeasured { 0 } else { node.bytes.len() as u64 },
                 head: slice(&node.bytes, 0, HEAD_BYTES).to_vec().into(),
                 name: is_named.then(|| path.clone()),
                 path,

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use crate::cli::report::{Class, Finding};
 use crate::config::{DeliveryPlan, FilePlan};
-use crate::ingest::file::io::{MAX_FILES, MAX_PATH_BYTES, Scan, Skip, shown};
+use crate::ingest::file::io::{MAX_PATH_BYTES, Scan, Skip, shown};
 use crate::workers::file::Reader;
 
 /// The skipped paths of one glob that get a finding each.
 const MAX_SHOWN: usize = 10;
+/// A checkpoint holds about this many files, depending on their names.
+const USUAL_MAX_FILES: usize = 15_000;
 
 pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Finding> {
     let subject = format!("sources.{}.paths", delivery.key);
@@ -21,8 +23,10 @@ pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Fin
     };
     let (mut findings, mut followed) = (Vec::new(), Vec::new());
     for glob in &plan.paths {
-        let one = FilePlan { paths: vec![glob.clone()], ..**plan };
-        let listing = Reader::new(Arc::new(one)).scan(&Scan::default());
+        let one = FilePlan { paths: vec![glob.clone()], ..FilePlan::clone(plan) };
+        let scan = Scan { since: u64::MAX, ..Scan::default() };
+        let mut listing = Reader::new(Arc::new(one)).scan(&scan);
+        listing.files.retain(|found| found.name.is_some());
         let mut skipped: Vec<_> = listing.skipped.into_iter().map(|it| (it.path, it.why)).collect();
         if listing.files.is_empty() && skipped.is_empty() {
             let advice = "correct the glob, or let this user enter its directories; a file that \
@@ -44,7 +48,7 @@ pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Fin
     }
     followed.sort_unstable();
     followed.dedup();
-    if followed.len() > MAX_FILES {
+    if followed.len() > USUAL_MAX_FILES && !plan.starts_at_end {
         let seen = format!("{} files match", followed.len());
         findings.push(finding(Class::Other, seen, remedy(&Skip::TooMany)));
     }
@@ -56,15 +60,15 @@ fn remedy(why: &Skip) -> (String, &'static str) {
     let text = "a regular file of uncompressed text".to_owned();
     match why {
         Skip::Unreadable(_) => ("a readable file".into(), "let the daemon's user read it"),
-        Skip::TooMany => {
-            (format!("at most {MAX_FILES}"), "narrow the globs, or divide them among sources")
-        }
+        Skip::TooMany => (
+            format!("at most about {USUAL_MAX_FILES}"),
+            "narrow the globs, or divide them among sources",
+        ),
         Skip::LongPath => (format!("at most {MAX_PATH_BYTES} bytes"), "move or rename the file"),
         Skip::MissingDirectory => ("a directory".into(), "mount or create it"),
         Skip::Utf16 => (text, "have the file written as UTF-8"),
         Skip::Directory => (text, "it is skipped; to read the files in it, add /* to the glob"),
-        Skip::Compressed | Skip::Special => {
-            (text, "it is skipped; narrow the glob to leave it out")
-        }
+        Skip::Compressed => (text, "narrow the glob; a log's new archives are read without one"),
+        Skip::Special => (text, "it is skipped; narrow the glob to leave it out"),
     }
 }

@@ -15,10 +15,22 @@ use crate::config::value::show_size;
 const MAX_GLOBS: usize = 256;
 /// The highest `max_line_bytes`.
 pub const MAX_LINE_BYTES: u64 = MAX_BATCH_BYTES;
+const FORMATS: [(&str, FileFormat); 3] =
+    [("lines", FileFormat::Lines), ("cri", FileFormat::Cri), ("docker", FileFormat::Docker)];
 const EXAMPLE: &str = "[\"/var/log/app/*.log\"]";
 
+/// What the lines of a file hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileFormat {
+    Lines,
+    /// The records of containerd and CRI-O.
+    Cri,
+    /// The records of Docker's `json-file` driver.
+    Docker,
+}
+
 /// Which files a source follows, and how.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct FilePlan {
     /// Never empty. A relative glob starts at the working directory.
     pub paths: Vec<Pattern>,
@@ -30,9 +42,23 @@ pub(crate) struct FilePlan {
     pub poll_interval: Duration,
     /// How long a file that no glob matches any more is followed after its last change.
     pub rotate_wait: Duration,
+    pub format: FileFormat,
+    /// The user header that names a line's file.
+    pub path_header: Option<String>,
+    /// `partition_by = "file"`.
+    pub is_keyed: bool,
 }
 
 impl FilePlan {
+    /// The longest line of a file that is read. A container's record adds a prefix or escapes.
+    pub fn max_record_bytes(&self) -> u64 {
+        let line = self.max_line_bytes as u64;
+        match self.format {
+            FileFormat::Lines => line,
+            FileFormat::Cri | FileFormat::Docker => (6 * line + 1024).min(MAX_LINE_BYTES),
+        }
+    }
+
     /// Whether a glob matches `path`. As in a shell, a wildcard matches no `/` and no leading dot.
     pub fn matches(&self, path: &Path) -> bool {
         let options = MatchOptions {
@@ -51,10 +77,34 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let max_line_bytes = read_line_bytes(section);
     let poll_interval = section.interval_or("poll_interval", Duration::from_millis(100));
     let rotate_wait = section.duration_or("rotate_wait", Duration::from_secs(60));
-    let delivery = delivery::read(table, read_payload_routing(section))?;
-    let plan =
-        FilePlan { paths: paths?, starts_at_end, max_line_bytes, poll_interval, rotate_wait };
+    let format = policy(section, "format", &FORMATS);
+    let path_header = read_path_header(section, format);
+    let is_keyed = policy(section, "partition_by", &[("balanced", false), ("file", true)]);
+    let delivery =
+        DeliveryPlan { is_keyed, ..delivery::read(table, read_payload_routing(section))? };
+    let plan = FilePlan {
+        paths: paths?,
+        starts_at_end,
+        max_line_bytes,
+        poll_interval,
+        rotate_wait,
+        format,
+        path_header,
+        is_keyed,
+    };
     Some((delivery, SourcePlan::File(Arc::new(plan))))
+}
+
+fn read_path_header(section: &Section<'_>, format: FileFormat) -> Option<String> {
+    let text = section.text("path_header")?;
+    let is_taken = text.value.starts_with("tidegate_")
+        || format != FileFormat::Lines && ["stream", "time"].contains(&text.value.as_str());
+    if is_taken || !(1..=255).contains(&text.value.len()) {
+        let seen = format!("{:?}", short(&text.shown));
+        let expected = "a name of 1 to 255 bytes that Tidegate does not use for another header";
+        section.fail("path_header", words(seen, expected, "write path_header = \"path\""));
+    }
+    Some(text.value)
 }
 
 fn read_paths(section: &Section<'_>) -> Option<Vec<Pattern>> {
@@ -138,6 +188,8 @@ mod tests {
         for (keys, cause) in [
             ("", "write paths = ["),
             ("paths = []", "0 globs"),
+            ("paths = [\"a\"]\npath_header = \"\"", "1 to 255 bytes"),
+            ("paths = [\"a\"]\nformat = \"cri\"\npath_header = \"time\"", "another header"),
             ("paths = [\" \"]", "is not a path"),
             ("paths = [\"~/a.log\"]", "only a shell expands"),
             ("paths = [\"/var/log/\"]", "matches only directories"),

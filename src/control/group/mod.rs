@@ -459,6 +459,7 @@ impl Group {
         let Some(mut workers) = workers.try_lock() else { return true };
         for key in self.stopping.finish_stopped(control, |key| !workers.has_child(key)) {
             workers.disconnect(&key);
+            workers.close_files(&key);
             let is_whole = self.stopped_sources.borrow_mut().remove(&key);
             self.with_source(&key, SharedSource::handle_stopped);
             match is_whole {

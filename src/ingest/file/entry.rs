@@ -1,6 +1,5 @@
 //! One followed file: its identity, how far it is read, and its part of the checkpoint.
 
-use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,38 +8,77 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::io::{Found, Inode, Position, is_too_long};
+use super::io::{Found, Inode, Packing, Position, is_too_long};
 use super::lines::Cursor;
+use super::rotation::file_name;
 use crate::time::Millis;
+
+/// A copy's modification time may be this much before the original's, in nanoseconds. Some
+/// compressors and file systems round it.
+const TIME_SLACK: u64 = 2_000_000_000;
 
 /// What recognizes a file and the point to continue from. Its layout is part of the checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct Record {
     pub inode: Inode,
-    created: u64,
-    head_len: usize,
-    head_hash: u64,
+    pub created: u64,
+    /// 0 in a checkpoint of version 1.
+    pub modified: u64,
+    pub is_archive: bool,
+    pub head_len: usize,
+    pub head_hash: u64,
     /// The size at the last scan. A smaller size means that the file was truncated.
     pub size: u64,
     /// The end of the bytes that are known to have been written, and are not reported as lost.
     pub written: u64,
     pub acked: Position,
+    /// In a container's log, the lines that end before this offset are acked. A partial line keeps
+    /// `acked` behind it.
+    pub sent: u64,
 }
 
-/// An entry in the checkpoint.
-#[derive(Deserialize, Serialize)]
-pub(super) struct SavedEntry {
-    record: Record,
-    path: Vec<u8>,
-    /// `None` if it equals `path`.
-    name: Option<Vec<u8>>,
+impl Record {
+    pub fn new(inode: Inode, acked: Position) -> Record {
+        let (created, modified, is_archive, head_len, head_hash, size, written, sent) =
+            Default::default();
+        Record {
+            inode,
+            created,
+            modified,
+            is_archive,
+            head_len,
+            head_hash,
+            size,
+            written,
+            acked,
+            sent,
+        }
+    }
+
+    fn identity(&self) -> Identity {
+        (self.inode, self.created, self.is_archive)
+    }
+}
+
+/// An inode, with what tells a reuse of it: the creation time, and whether it is an archive.
+type Identity = (Inode, u64, bool);
+
+/// Part of the checkpoint. The last two keep a sibling from being taken for a new one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) enum Stage {
+    Followed,
+    /// The file is rotated, sent and closed.
+    Retired,
+    /// The file is not sent: it is older than the first start, a duplicate, or undecodable.
+    Ignored,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// The worker has not opened the file yet, or cannot.
+    /// The file is idle, or waits for a descriptor.
     Closed,
     Open,
+    Unreadable,
     /// The file is absent or has other content. The next scan searches its directory.
     Missing,
     /// The search has failed. The entry stays until the lines that were read are acked.
@@ -57,29 +95,65 @@ pub(super) enum Origin {
     Distinct,
 }
 
+/// Where the last scan saw a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Place {
+    /// A glob matches the file under its present name.
+    pub is_matched: bool,
+    /// The file has left the name that its writer opens.
+    pub is_rotated: bool,
+    pub is_sibling: bool,
+    pub is_deleted: bool,
+}
+
+/// What an entry was before it moved to a copy that no read has verified.
+struct Original {
+    record: Record,
+    path: Arc<Path>,
+    head: Bytes,
+    /// Only then can the copy be shorter.
+    is_truncated: bool,
+}
+
 pub(super) struct Entry {
     pub record: Record,
+    pub stage: Stage,
     pub path: Arc<Path>,
     /// The path under which a glob first matched. Files of one name are read in order.
     pub name: Arc<Path>,
     /// The head at the last scan; empty before the first one.
     pub head: Bytes,
-    pub modified: u64,
+    pub packing: Packing,
+    pub place: Place,
     pub presence: Presence,
     pub origin: Origin,
     pub cursor: Cursor,
     /// The acked offset on disk.
     pub durable: u64,
-    /// A glob matches the file under its present name.
-    pub is_matched: bool,
+    /// A scan of this run has seen the file.
+    pub is_listed: bool,
     /// False if the file must not be read after all.
     pub is_wanted: bool,
+    /// Nothing will be appended, so the last line needs no newline.
+    pub is_finished: bool,
+    /// The file had no bytes when new files were last examined.
+    pub was_empty: bool,
+    /// The file was seen shorter than it had been, as it is while it is overwritten.
+    pub was_cut: bool,
+    /// The file that has taken this one's name, while the next scan compares the two.
+    pub successor: Option<Inode>,
+    /// The search takes so long that the later files of the name go ahead.
+    pub is_overdue: bool,
+    pub missing_since: Option<Millis>,
     /// When the file last changed or lost its name.
     pub changed_at: Millis,
+    /// When it was last read.
+    pub read_at: Millis,
     /// Files that turned out not to hold this entry's content.
-    pub rejected: Vec<Inode>,
-    /// The path and `written` of the truncated file, until a read has verified its copy.
-    original: Option<(Arc<Path>, u64)>,
+    rejected: Vec<Identity>,
+    original: Option<Box<Original>>,
+    /// `written` and `modified` when a read last confirmed the position.
+    verified: (u64, u64),
     /// The error of the last read.
     pub error: Option<String>,
     /// False from a failed read until the next scan.
@@ -87,104 +161,152 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// An entry for a file that a glob matches as `name`.
+    /// An entry for a file that a glob matches as `name`, or for a sibling of that file.
     pub fn new(found: &Found, name: Arc<Path>, now: Millis) -> Entry {
-        let record = Record {
-            inode: found.inode,
-            created: 0,
-            head_len: 0,
-            head_hash: 0,
-            size: 0,
-            written: 0,
-            acked: found.end,
-        };
-        let mut entry = Entry::with(record, found.path.clone(), name);
+        let record = Record::new(found.inode, found.end);
+        let mut entry = Entry::restore(record, Stage::Followed, found.path.clone(), name);
         entry.update(found, now);
+        (entry.was_empty, entry.cursor.is_verified) = (found.head.is_empty(), true);
         entry
     }
 
-    pub fn restore(saved: SavedEntry) -> Entry {
-        let path = |bytes: &[u8]| Arc::from(Path::new(OsStr::from_bytes(bytes)));
-        let name = path(saved.name.as_ref().unwrap_or(&saved.path));
-        Entry::with(saved.record, path(&saved.path), name)
-    }
-
-    fn with(record: Record, path: Arc<Path>, name: Arc<Path>) -> Entry {
+    pub fn restore(record: Record, stage: Stage, path: Arc<Path>, name: Arc<Path>) -> Entry {
+        let is_begun = record.acked.offset > 0 || record.sent > 0;
+        let is_rotated = stage != Stage::Followed || record.is_archive;
         Entry {
+            stage,
             path,
             name,
             head: Bytes::new(),
-            modified: 0,
+            packing: if record.is_archive { Packing::Unmeasured } else { Packing::Plain },
+            place: Place { is_matched: !is_rotated, is_rotated, ..Place::default() },
             presence: Presence::Closed,
-            origin: if record.acked.offset == 0 { Origin::Unknown } else { Origin::Distinct },
+            origin: if is_begun { Origin::Distinct } else { Origin::Unknown },
             cursor: Cursor::at(record.acked),
             durable: record.acked.offset,
-            is_matched: true,
+            is_listed: false,
             is_wanted: true,
+            is_finished: false,
+            was_empty: record.head_len == 0,
+            was_cut: false,
+            successor: None,
+            is_overdue: false,
+            missing_since: None,
             changed_at: Millis(0),
+            read_at: Millis(0),
             rejected: Vec::new(),
             original: None,
+            verified: (record.written, record.modified),
             error: None,
             may_read: true,
             record,
         }
     }
 
-    pub fn save(&self) -> SavedEntry {
-        let bytes = |path: &Path| path.as_os_str().as_bytes().to_vec();
-        let name = (self.name != self.path).then(|| bytes(&self.name));
-        SavedEntry { record: self.record.clone(), path: bytes(&self.path), name }
-    }
-
-    /// Takes what a scan shows of the entry's file. Returns whether its identity has changed.
+    /// Takes what a scan shows of the entry's file. Returns whether the checkpoint has changed.
     pub fn update(&mut self, found: &Found, now: Millis) -> bool {
         let record = &mut self.record;
-        let mut is_renewed = (record.inode, record.head_len) != (found.inode, found.head.len());
+        let size = if found.packing == Packing::Unmeasured { record.size } else { found.size };
+        let mut is_renewed =
+            (record.inode, record.head_len, record.size) != (found.inode, found.head.len(), size);
         if self.path.as_os_str() != found.path.as_os_str() && !is_too_long(&found.path) {
             (self.path, is_renewed) = (found.path.clone(), true);
         }
-        if (record.size, self.modified) != (found.size, found.modified) {
-            (self.changed_at, self.cursor.is_verified) = (now, false);
+        if !self.is_listed {
+            (self.changed_at, self.cursor.is_verified) = (now, true);
         }
-        if self.is_matched && found.name.is_none() {
+        if (record.size, record.modified) != (size, found.modified) {
+            (self.changed_at, self.cursor.is_verified, self.is_finished) = (now, false, false);
+        }
+        let has_name =
+            found.name.as_ref().is_some_and(|it| it.as_os_str() == self.name.as_os_str());
+        let place = Place {
+            is_matched: found.name.is_some(),
+            is_rotated: !has_name || found.log.is_some(),
+            is_sibling: found.log.is_some(),
+            is_deleted: found.is_deleted,
+        };
+        if (self.place.is_matched, self.place.is_rotated) != (place.is_matched, place.is_rotated) {
             self.changed_at = now;
         }
-        (record.inode, record.created, record.size) = (found.inode, found.created, found.size);
-        (record.head_len, record.head_hash) = (found.head.len(), XxHash3_64::oneshot(&found.head));
-        record.written = record.written.max(found.size);
-        self.head = found.head.clone();
-        (self.modified, self.is_matched) = (found.modified, found.name.is_some());
+        if size != record.size {
+            record.written = record.written.max(size);
+        }
+        (record.inode, record.created, record.size) = (found.inode, found.created, size);
+        (record.modified, record.is_archive) = (found.modified, found.is_archive());
+        if self.head.is_empty() || self.head != found.head {
+            record.head_len = found.head.len();
+            record.head_hash = XxHash3_64::oneshot(&found.head);
+        }
+        (self.head, self.packing, self.place) = (found.head.clone(), found.packing, place);
+        (self.is_listed, self.is_overdue, self.missing_since) = (true, false, None);
         self.presence = if found.is_open { Presence::Open } else { Presence::Closed };
         is_renewed
     }
 
+    /// Follows a retired file again if `found` has more, or if a glob matches it again.
+    pub fn resume_if_changed(&mut self, found: &Found) {
+        let has_more = match found.is_archive() {
+            true => found.modified != self.record.modified,
+            false => found.size > self.record.size,
+        };
+        if self.stage == Stage::Retired && (has_more || found.name.is_some()) {
+            self.stage = Stage::Followed;
+        }
+    }
+
     /// Continues in a file that may be a copy of the entry's.
-    pub fn move_to_copy(&mut self, found: &Found, now: Millis) {
-        self.original = Some((self.path.clone(), self.record.written));
+    pub fn move_to_copy(&mut self, found: &Found, is_truncated: bool, now: Millis) {
+        self.resume_if_changed(found);
+        if self.stage == Stage::Followed && self.original.is_none() {
+            let (record, path, head) = (self.record.clone(), self.path.clone(), self.head.clone());
+            self.original = Some(Box::new(Original { record, path, head, is_truncated }));
+        }
+        self.rejected.retain(|it| *it != identity(found));
         self.update(found, now);
+        (self.cursor, self.error) = (Cursor::at(self.cursor.next), None);
+        (self.changed_at, self.is_finished) = (now, false);
     }
 
     /// `found` is the entry's inode, on any device: a reboot may renumber devices.
     pub fn has_inode(&self, found: &Found) -> bool {
         let created = [self.record.created, found.created];
         self.record.inode.number == found.inode.number
+            && self.record.is_archive == found.is_archive()
             && (created[0] == created[1] || created.contains(&0))
     }
 
     /// `head` begins with the bytes that the file began with.
     pub fn has_head(&self, head: &[u8]) -> bool {
         let Record { head_len, head_hash, .. } = self.record;
-        head.get(..head_len).is_some_and(|head| XxHash3_64::oneshot(head) == head_hash)
+        match self.head.is_empty() {
+            true => head.get(..head_len).is_some_and(|it| XxHash3_64::oneshot(it) == head_hash),
+            false => head.starts_with(&self.head),
+        }
     }
 
     /// `found` is the entry's file, and has only been appended to.
     pub fn is_continued_by(&self, found: &Found) -> bool {
-        // No read can verify a copy that ends before the position. If it grows, it is no copy.
-        let may_grow = self.record.size >= self.cursor.next.offset;
-        self.has_inode(found)
-            && self.has_head(&found.head)
-            && (found.size == self.record.size || (may_grow && found.size > self.record.size))
-            && !self.rejected.contains(&found.inode)
+        let (size, read) = (self.record.size, self.cursor.next.offset);
+        let has_size = match found.packing {
+            // No read can verify a copy that ends before the position. If it grows, it is no copy.
+            Packing::Plain => found.size == size || (size >= read && found.size > size),
+            Packing::Whole => self
+                .original
+                .as_ref()
+                .is_none_or(|it| it.is_truncated || found.size >= it.record.size),
+            Packing::Unmeasured | Packing::Partial => true,
+        };
+        has_size && self.has_inode(found) && self.has_head(&found.head) && !self.has_rejected(found)
+    }
+
+    /// `found` has the entry's name, and other content.
+    pub fn reject_successor(&mut self, found: &Found) {
+        self.rejected.push(identity(found));
+    }
+
+    pub fn has_rejected(&self, found: &Found) -> bool {
+        self.rejected.contains(&identity(found))
     }
 
     /// `head` could belong to a copy of the file, made when the file was shorter or longer.
@@ -195,24 +317,45 @@ impl Entry {
 
     /// The name of `path` begins with the stem of the file's, as `app.log.1` and `app-1.log` do.
     pub fn is_namesake(&self, path: &Path) -> bool {
-        let name = path.file_name().unwrap_or_default().as_bytes();
         let mut stems = [&self.path, &self.name].into_iter().filter_map(|it| it.file_stem());
-        stems.any(|stem| name.starts_with(stem.as_bytes()))
+        stems.any(|stem| file_name(path).starts_with(stem.as_bytes()))
+    }
+
+    /// The earliest modification time that a copy can have.
+    pub fn earliest_copy(&self) -> u64 {
+        self.record.modified.saturating_sub(TIME_SLACK)
+    }
+
+    /// The file is open, and was deleted or became an editor's backup.
+    pub fn may_be_replaced(&self) -> bool {
+        let is_unmatched = self.presence == Presence::Open && !self.place.is_matched;
+        is_unmatched && (self.place.is_deleted || file_name(&self.path).ends_with(b"~"))
     }
 
     /// A read has found the expected bytes before the position.
     pub fn verify(&mut self) {
-        (self.cursor.is_verified, self.original) = (true, None);
-        self.rejected.clear();
+        (self.cursor.is_verified, self.original, self.was_cut) = (true, None, false);
+        self.verified = (self.record.written, self.record.modified);
+        if !self.may_be_replaced() {
+            self.rejected.clear();
+        }
     }
 
-    /// The entry's inode has other content now, or was wrongly taken for a copy.
-    pub fn reject(&mut self) {
-        if let Some((path, written)) = self.original.take() {
-            (self.path, self.record.written) = (path, written.min(self.record.written));
+    /// The file was wrongly taken for a copy, or has other content now. Unless it `is_cut`, it was
+    /// rewritten unseen, so the scans since the last read have measured the new content.
+    pub fn reject(&mut self, is_cut: bool) {
+        self.rejected.push(self.record.identity());
+        self.was_cut = is_cut && self.original.is_none();
+        if let Some(original) = self.original.take() {
+            let Original { record, path, head, .. } = *original;
+            self.packing = if record.is_archive { Packing::Unmeasured } else { Packing::Plain };
+            self.record = Record { acked: self.record.acked, sent: self.record.sent, ..record };
+            (self.path, self.head) = (path, head);
+        } else if !is_cut {
+            (self.record.written, self.record.modified) = self.verified;
         }
-        self.rejected.push(self.record.inode);
-        self.presence = Presence::Missing;
+        (self.presence, self.is_finished) = (Presence::Missing, false);
+        self.cursor = Cursor::at(self.cursor.next);
     }
 
     /// The directory in which a missing file is searched.
@@ -220,29 +363,52 @@ impl Entry {
         self.path.parent().unwrap_or(&self.path)
     }
 
+    /// The file is open and its size is known.
+    pub fn is_open(&self) -> bool {
+        self.presence == Presence::Open && self.packing != Packing::Unmeasured
+    }
+
+    pub fn is_present(&self) -> bool {
+        matches!(self.presence, Presence::Open | Presence::Closed)
+    }
+
     /// The file has bytes that are not examined, or may have them once it is found.
     pub fn has_unread(&self) -> bool {
-        match self.presence {
-            Presence::Open => self.cursor.has_unread(self.record.size),
-            Presence::Missing => true,
-            Presence::Closed | Presence::Gone => false,
-        }
+        self.stage == Stage::Followed
+            && match self.presence {
+                Presence::Open | Presence::Closed => {
+                    self.cursor.has_unread(self.record.size)
+                        || self.packing == Packing::Unmeasured
+                        || (self.is_finished && self.cursor.next.offset < self.record.size)
+                }
+                Presence::Missing => !self.is_overdue,
+                Presence::Unreadable | Presence::Gone => false,
+            }
+    }
+
+    pub fn is_read(&self) -> bool {
+        self.stage == Stage::Followed && self.is_present() && !self.has_unread()
     }
 
     /// The file is read to its end, and its last line has no newline.
     pub fn ends_within_line(&self) -> bool {
-        let is_read = self.presence == Presence::Open && !self.has_unread();
-        is_read && self.cursor.next.offset < self.record.size
+        self.is_read() && self.cursor.next.offset < self.record.size
     }
 
-    /// Nothing of the entry's own keeps it from being read.
+    /// The file has something to read, and nothing of the entry's own prevents that.
     pub fn is_ready(&self) -> bool {
         let is_sound = self.may_read && self.cursor.held.is_none();
-        self.presence == Presence::Open && self.origin == Origin::Distinct && is_sound
+        self.is_open() && self.origin == Origin::Distinct && is_sound && self.has_unread()
     }
 
-    /// Bytes that are written and not acked.
+    /// Bytes that are written and not acked. An archive of unknown size has at least one.
     pub fn backlog(&self) -> u64 {
-        self.record.size.saturating_sub(self.record.acked.offset)
+        let bytes = self.record.size.saturating_sub(self.record.acked.offset);
+        let least = u64::from(self.packing == Packing::Unmeasured);
+        if self.stage == Stage::Followed { bytes.max(least) } else { 0 }
     }
+}
+
+fn identity(found: &Found) -> Identity {
+    (found.inode, found.created, found.is_archive())
 }

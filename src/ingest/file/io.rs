@@ -11,12 +11,12 @@ use twox_hash::XxHash3_64;
 pub(crate) const HEAD_BYTES: usize = 1024;
 /// The bytes before a position that must be unchanged for reading to continue there.
 pub(crate) const TAIL_BYTES: usize = 256;
-/// Files that one source follows. With [`MAX_PATH_BYTES`] their entries fit into a checkpoint.
-pub(crate) const MAX_FILES: usize = 1000;
+/// Files that one source keeps open.
+pub(crate) const MAX_OPEN: usize = 1000;
 /// The longest path of a file, and of a link through which it is found.
 pub(crate) const MAX_PATH_BYTES: usize = 448;
-/// Files in one [`Listing`], apart from the followed ones.
-pub(crate) const MAX_LISTED: usize = 10_000;
+/// Matched files in one [`Listing`], and other files in it. More than a checkpoint holds.
+pub(crate) const MAX_LISTED: usize = 25_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Serialize)]
 pub(crate) struct Inode {
@@ -52,19 +52,32 @@ pub(crate) enum FileRequest {
     Read { inode: Inode, offset: u64, len: usize, buffer: Vec<u8> },
 }
 
-/// Lists the files that match a glob, the open files, and the files in the `search` directories.
+/// Lists the matched and the followed files, their siblings, and the `search` directories.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
-    /// The worker keeps these files open, and closes all others.
+    /// The worker keeps as many of these open as it may, from the first on, and closes all others.
     pub keep: Vec<Inode>,
-    pub search: Vec<Arc<Path>>,
+    pub followed: Vec<Followed>,
+    /// Directories, each with the modification time from which its archives are decoded.
+    pub search: Vec<(Arc<Path>, u64)>,
+    /// The same time for siblings.
+    pub since: u64,
     /// For [`Listing::differing`]. They are carried out before anything is listed.
     pub compare: Vec<Comparison>,
     /// Fill in [`Found::end`].
     pub find_ends: bool,
 }
 
-/// Two open files, of which the first may be a copy of the second. They differ if the original
+/// A file that has an entry.
+#[derive(Debug)]
+pub(crate) struct Followed {
+    pub inode: Inode,
+    pub path: Arc<Path>,
+    pub name: Arc<Path>,
+    pub is_rotated: bool,
+}
+
+/// Two files, of which the first may be a copy of the second. They differ if the original
 /// lacks the copy's last [`HEAD_BYTES`] at the same offset, and not because it was rewritten.
 #[derive(Debug)]
 pub(crate) struct Comparison {
@@ -97,7 +110,18 @@ pub(crate) struct Listing {
     pub differing: Vec<(Inode, Inode)>,
 }
 
-/// A regular file.
+/// Whether a file is an archive that the worker decodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Packing {
+    Plain,
+    /// Only the head is decoded, and the size is not known.
+    Unmeasured,
+    Whole,
+    /// The archive is still being written, or damaged. The size is that of its readable part.
+    Partial,
+}
+
+/// A regular file. The size, the head and all offsets of an archive are those of its content.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub inode: Inode,
@@ -112,6 +136,10 @@ pub(crate) struct Found {
     pub path: Arc<Path>,
     /// The first path under which a glob matches the file.
     pub name: Option<Arc<Path>>,
+    /// The name of the log of which the file is a rotated sibling.
+    pub log: Option<Arc<Path>>,
+    pub packing: Packing,
+    pub is_deleted: bool,
     pub is_open: bool,
     /// The position after the last newline.
     pub end: Position,
@@ -129,7 +157,7 @@ pub(crate) struct Skipped {
 pub(crate) enum Skip {
     #[error("cannot be read: {0}")]
     Unreadable(String),
-    #[error("waits, because a source follows at most {MAX_FILES} files")]
+    #[error("waits, because the source's checkpoint has no room for another file")]
     TooMany,
     #[error("has a path of more than {MAX_PATH_BYTES} bytes")]
     LongPath,
@@ -153,6 +181,15 @@ impl Skip {
 }
 
 impl Found {
+    pub fn is_archive(&self) -> bool {
+        self.packing != Packing::Plain
+    }
+
+    /// An archive of which too little can be decoded to recognize it.
+    pub fn is_blank(&self) -> bool {
+        self.packing == Packing::Partial && self.head.is_empty()
+    }
+
     /// Why the file is not followed, if its head or its path rules that out.
     pub fn unsuited(&self) -> Option<Skip> {
         let is_long = self.name.iter().chain([&self.path]).any(|path| is_too_long(path));
@@ -165,9 +202,15 @@ impl Found {
             | [4, 0x22, 0x4d, 0x18, ..]
             | [b'P', b'K', 3, 4, ..] => Some(Skip::Compressed),
             [0xff, 0xfe, 1..=0x7f, 0, ..] | [0xfe, 0xff, 0, 1..=0x7f, ..] => Some(Skip::Utf16),
+            _ if self.is_archive() && is_binary(&self.head) => Some(Skip::Compressed),
             _ => is_long.then_some(Skip::LongPath),
         }
     }
+}
+
+/// Several runs of zeros, as in a tar file. One run may be a hole that a truncation or crash left.
+fn is_binary(head: &[u8]) -> bool {
+    head.split(|byte| *byte != 0).skip(1).filter(|zeros| zeros.len() >= 8).count() > 1
 }
 
 pub(super) fn is_too_long(path: &Path) -> bool {

@@ -5,15 +5,19 @@
 
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::Arc;
 
 use memchr::memchr;
-use twox_hash::XxHash3_128;
+use twox_hash::{XxHash3_128, XxHash32};
 
+use super::container::{self, Partial, STREAMS, Streams};
 use super::io::{Position, shown};
+use crate::config::{FileFormat, FilePlan};
 use crate::fanout::admission::Disposition;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::iggy_wire::build::encode_header;
 
 /// Bytes of an ordinary read, which fit into the buffer share that every feed has.
 pub(super) const READ_BYTES: u64 = 128 << 10;
@@ -62,18 +66,46 @@ impl Cursor {
 pub(super) struct Output<'a, 'b> {
     pub batch: &'a mut BatchWriter<'b>,
     pub route: &'a BoundRoute,
-    pub max_line_bytes: usize,
+    pub plan: &'a FilePlan,
     pub file: Stamp<'a>,
+    pub serial: u64,
+    /// The size of the file, if it is finished.
+    pub end: Option<u64>,
+    /// In a container's log: the partial lines, and the offset before which lines are acked.
+    pub streams: &'a mut Streams,
+    pub sent: u64,
     /// Counts the lines without a payload, which Iggy would refuse.
     pub empty_lines: &'a mut u64,
 }
 
 /// What the lines of one chunk share.
+#[derive(Clone, Copy)]
 pub(super) struct Stamp<'a> {
-    pub path: &'a Path,
+    pub path: &'a Arc<Path>,
     /// Differs between files, and is the same after a restart.
     pub salt: u128,
     pub read_at: u64,
+    pub labels: &'a Labels,
+}
+
+/// The encoded user headers and the partition key of a log's lines.
+#[derive(Default)]
+pub(super) struct Labels {
+    headers: Vec<u8>,
+    key: Option<String>,
+}
+
+impl Labels {
+    pub fn new(plan: &FilePlan, name: &Path) -> Labels {
+        let mut headers = Vec::new();
+        if let Some(header) = &plan.path_header {
+            let text = name.to_string_lossy();
+            let cut = text.ceil_char_boundary(text.len().saturating_sub(u8::MAX.into()));
+            encode_header(&mut headers, header, &text[cut..]);
+        }
+        let hash = || XxHash32::oneshot(0, name.as_os_str().as_encoded_bytes());
+        Labels { headers, key: plan.is_keyed.then(|| hash().to_string()) }
+    }
 }
 
 /// The bytes of one read.
@@ -101,27 +133,31 @@ impl Chunk {
             return true;
         }
         self.skip_hole();
+        let is_last = out.end == Some(self.start + self.bytes.len() as u64);
+        let (is_plain, file) = (out.plan.format == FileFormat::Lines, out.file);
         let mut held = None;
         let is_used_up = loop {
             let rest = &self.bytes[self.at..];
-            let Some(len) = memchr(b'\n', rest) else { break true };
+            let (len, step) = match memchr(b'\n', rest) {
+                Some(len) => (len, len + 1),
+                None if is_last && !rest.is_empty() => (rest.len(), rest.len()),
+                None => break true,
+            };
             if out.batch.should_yield() {
                 break false;
             }
-            let offset = self.start + self.at as u64;
-            let mut bytes = rest[..len].strip_suffix(b"\r").unwrap_or(&rest[..len]);
+            let (offset, mut bytes) = (self.start + self.at as u64, &rest[..len]);
             if offset == 0 {
                 bytes = bytes.strip_prefix(BOM).unwrap_or(bytes);
             }
-            if bytes.is_empty() {
-                *out.empty_lines += 1;
-            } else if bytes.len() <= out.max_line_bytes {
-                let Ok(()) = out.batch.append(out.route, Line { file: &out.file, offset, bytes });
-            } else if out.is_held(offset, bytes.len() as u64) {
-                held = Some(bytes.len() as u64);
+            held = match is_plain {
+                true => out.send(&file, offset, bytes),
+                false => out.join(offset, bytes, &self.bytes[..self.at]),
+            };
+            if held.is_some() {
                 break true;
             }
-            self.at += len + 1;
+            self.at += step;
         };
         *cursor =
             Cursor { held, is_verified: cursor.is_verified, ..Cursor::at(self.position(self.at)) };
@@ -133,16 +169,20 @@ impl Chunk {
 
     /// Looks for the end of a line that began before this chunk.
     fn search(&self, cursor: &mut Cursor, out: &mut Output<'_, '_>) {
-        let Some(len) = memchr(b'\n', &self.bytes[self.at..]) else {
-            cursor.searched = self.position(self.bytes.len());
-            return;
+        let last = self.position(self.bytes.len());
+        let (end, newline) = match memchr(b'\n', &self.bytes[self.at..]) {
+            Some(len) => (self.position(self.at + len + 1), 1),
+            None if out.end == Some(last.offset) => (last, 0),
+            None => {
+                cursor.searched = last;
+                return;
+            }
         };
-        let end = self.position(self.at + len + 1);
-        let size = end.offset - cursor.next.offset;
-        if size <= out.max_line_bytes as u64 + FRAMING_BYTES {
+        let (size, file) = (end.offset - cursor.next.offset, out.file);
+        if size <= out.plan.max_record_bytes() + FRAMING_BYTES {
             (cursor.searched, cursor.is_complete) = (end, true);
-        } else if out.is_held(cursor.next.offset, size - 1) {
-            cursor.held = Some(size - 1);
+        } else if let Some(size) = out.refuse(&file, cursor.next.offset, size - newline) {
+            cursor.held = Some(size);
         } else {
             *cursor = Cursor::at(end);
         }
@@ -161,13 +201,83 @@ impl Chunk {
     }
 }
 
+/// Each method returns the size of the line if admission holds it, so that the file must wait.
 impl Output<'_, '_> {
-    /// Applies the admission policy to a line above the limit. Returns whether the file must wait.
+    #[inline(always)]
+    fn send(&mut self, file: &Stamp<'_>, offset: u64, line: &[u8]) -> Option<u64> {
+        let bytes = line.strip_suffix(b"\r").unwrap_or(line);
+        if bytes.is_empty() {
+            *self.empty_lines += 1;
+        } else if bytes.len() <= self.plan.max_line_bytes {
+            let Ok(()) = self.batch.append(self.route, Line { file, offset, bytes });
+        } else {
+            return self.refuse(file, offset, bytes.len() as u64);
+        }
+        None
+    }
+
+    /// Applies the admission policy to a line above the limit.
     #[cold]
-    fn is_held(&mut self, offset: u64, size: u64) -> bool {
-        let line = Line { file: &self.file, offset, bytes: &[] };
-        let size = usize::try_from(size).unwrap_or(usize::MAX);
-        self.batch.refuse_unrouted(self.route, line, size) == Disposition::Keep
+    fn refuse(&mut self, file: &Stamp<'_>, offset: u64, size: u64) -> Option<u64> {
+        let line = Line { file, offset, bytes: &[] };
+        let len = usize::try_from(size).unwrap_or(usize::MAX);
+        (self.batch.refuse_unrouted(self.route, line, len) == Disposition::Keep).then_some(size)
+    }
+
+    /// Takes the record of a container's log that follows the bytes `before`. Anything else is sent
+    /// as it is.
+    #[inline(never)]
+    fn join(&mut self, offset: u64, record: &[u8], before: &[u8]) -> Option<u64> {
+        let (file, is_sent, max) = (self.file, offset < self.sent, self.plan.max_line_bytes);
+        let Some(fragment) = container::parse(self.plan.format, record) else {
+            return if is_sent { None } else { self.send(&file, offset, record) };
+        };
+        let mut line = self.streams[fragment.stream].take().unwrap_or_else(|| Partial {
+            path: file.path.clone(),
+            salt: file.salt,
+            offset,
+            time: fragment.time.to_owned(),
+            text: Vec::new(),
+            size: 0,
+            holds: vec![(self.serial, Position::new(offset, before))],
+        });
+        line.push(&fragment.text, max);
+        if fragment.is_partial {
+            self.streams[fragment.stream] = Some(line);
+            return None;
+        }
+        let held = if is_sent { None } else { self.send_joined(fragment.stream, &line) };
+        if held.is_some() {
+            // The last record will be read again.
+            line.size -= fragment.text.len() as u64;
+            line.text.truncate(line.size as usize);
+            self.streams[fragment.stream] = Some(line);
+        }
+        held
+    }
+
+    /// Sends the partial lines as they are, because their log has ended.
+    pub fn flush(&mut self) -> Option<u64> {
+        for stream in 0..STREAMS.len() {
+            let Some(line) = self.streams[stream].take() else { continue };
+            if let Some(size) = self.send_joined(stream, &line) {
+                self.streams[stream] = Some(line);
+                return Some(size);
+            }
+        }
+        None
+    }
+
+    fn send_joined(&mut self, stream: usize, line: &Partial) -> Option<u64> {
+        let Labels { headers, key } = self.file.labels;
+        let mut labels = Labels { headers: headers.clone(), key: key.clone() };
+        encode_header(&mut labels.headers, "stream", STREAMS[stream]);
+        encode_header(&mut labels.headers, "time", &line.time);
+        let file = Stamp { path: &line.path, salt: line.salt, labels: &labels, ..self.file };
+        match line.text.len() as u64 == line.size {
+            true => self.send(&file, line.offset, &line.text),
+            false => self.refuse(&file, line.offset, line.size),
+        }
     }
 }
 
@@ -179,7 +289,7 @@ struct Line<'a> {
 
 impl Columns for Line<'_> {
     fn text(&self, _: usize) -> Option<&[u8]> {
-        None
+        self.file.labels.key.as_deref().map(str::as_bytes)
     }
 }
 
@@ -200,6 +310,13 @@ impl Message for Line<'_> {
     fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
         out.extend_from_slice(self.bytes);
         Ok(())
+    }
+
+    #[inline]
+    fn write_headers(&mut self, out: &mut Vec<u8>) {
+        if !self.file.labels.headers.is_empty() {
+            out.extend_from_slice(&self.file.labels.headers);
+        }
     }
 
     fn key(&self) -> Vec<u8> {

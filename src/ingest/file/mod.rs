@@ -8,36 +8,42 @@
 //! [`entry`] for each, and [`lines`] splits a read into messages. A new entry is saved before its
 //! file is read, because the ids of its lines derive from its serial number.
 
+mod checkpoint;
+pub(crate) mod container;
+mod copies;
 mod entry;
 pub(crate) mod io;
 mod lines;
 mod registry;
 pub(crate) mod report;
+pub(crate) mod rotation;
+mod round;
+mod schedule;
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_128;
 
-use self::entry::{Entry, SavedEntry};
+use self::checkpoint::Header;
+use self::container::Partials;
 use self::io::{Data, FileEvent, FileRequest, HEAD_BYTES, Listing, Position, TAIL_BYTES};
-use self::lines::{Chunk, Cursor, Output, READ_BYTES, Stamp};
+use self::lines::{Chunk, Cursor, Labels, Output, READ_BYTES, Stamp};
 use self::registry::Registry;
 use self::report::Reporter;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
-    BatchId, CheckpointError, CheckpointFormat, Durable, Input, Oversized, Polled, Source,
-    SourceError, SourceStatus, Stop, Unsealed,
+    BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
+    Stop, Unsealed,
 };
 use super::worker_io::{WorkerEvent, WorkerRequest};
-use crate::config::{FilePlan, SourceMode};
+use crate::config::{FileFormat, FilePlan, SourceMode};
 use crate::fanout::route::BoundRoute;
 use crate::statefile::routed::Checkpoint;
 use crate::time::Millis;
 
-const FORMAT: CheckpointFormat = CheckpointFormat { kind: "file", version: 1 };
 /// The extra linger while more is to be read, which spaces out batches and saves.
 const BACKLOG_LINGER: Duration = Duration::from_millis(5);
 /// The pause after a scan is at least this many times as long as the scan took, up to
@@ -45,14 +51,14 @@ const BACKLOG_LINGER: Duration = Duration::from_millis(5);
 const PAUSE_PER_SCAN: u32 = 10;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The checkpoint.
-#[derive(Default, Deserialize, Serialize)]
-struct State {
-    /// Drawn at the first scan of the first start.
-    seed: Option<u64>,
-    next_serial: u64,
-    lost_bytes: u64,
-    entries: Vec<(u64, SavedEntry)>,
+/// How far a batch has moved an entry.
+#[derive(Clone, Copy)]
+struct Progress {
+    batch: BatchId,
+    serial: u64,
+    position: Position,
+    /// See [`entry::Record::sent`].
+    sent: u64,
 }
 
 /// The request that the worker has not answered.
@@ -103,22 +109,24 @@ pub(crate) struct Files {
     chunk: Option<Chunk>,
     /// The buffer of the last read, kept while more is to be read.
     spare: Vec<u8>,
+    partials: Partials,
+    /// The logs whose partial lines will never be completed.
+    ended: Vec<Arc<Path>>,
     /// The entries whose cursors have moved since the last batch.
     moved: Vec<u64>,
     /// The position of each moved entry at the end of each batch that is not acked.
-    sealed: VecDeque<(BatchId, u64, Position)>,
+    sealed: VecDeque<Progress>,
     /// The same for the batches that are acked and not on disk.
-    acked: VecDeque<(BatchId, u64, Position)>,
+    acked: VecDeque<Progress>,
 }
 
 impl Files {
     pub fn new(plan: Arc<FilePlan>, saved: Option<&Checkpoint>) -> Result<Files, CheckpointError> {
-        let state: State = saved.map(|saved| FORMAT.decode(saved)).transpose()?.unwrap_or_default();
-        let entries = state.entries.into_iter().map(|(serial, it)| (serial, Entry::restore(it)));
+        let (header, entries) = saved.map(checkpoint::decode).transpose()?.unwrap_or_default();
         Ok(Files {
-            seed: state.seed,
-            registry: Registry::new(plan.clone(), entries.collect(), state.next_serial),
-            reporter: Reporter::new(plan.clone(), state.lost_bytes),
+            seed: header.seed,
+            registry: Registry::new(plan.clone(), header, entries),
+            reporter: Reporter::new(plan.clone(), header.lost_bytes),
             plan,
             route: None,
             is_scanning: false,
@@ -130,6 +138,8 @@ impl Files {
             last: None,
             chunk: None,
             spare: Vec::new(),
+            partials: Partials::default(),
+            ended: Vec::new(),
             moved: Vec::new(),
             sealed: VecDeque::new(),
             acked: VecDeque::new(),
@@ -140,7 +150,11 @@ impl Files {
         let is_first = self.seed.is_none();
         self.seed.get_or_insert_with(|| cx.rng.u64(..));
         let busy = self.last.filter(|_| self.chunk.is_some()).map(|read| read.serial);
-        let changes = self.registry.handle_listing(listing, cx.now.mono, busy);
+        let changes = self.registry.handle_listing(listing, cx.now, busy);
+        self.ended = match changes.is_complete && busy.is_none() {
+            true => self.registry.ended(self.partials.names()),
+            false => Vec::new(),
+        };
         if changes.needs_save {
             cx.request(Action::Save);
         }
@@ -175,18 +189,73 @@ impl Files {
         entry.may_read = result.is_ok();
         let Ok(Data { bytes, head }) = result else { return };
         let is_whole = bytes.len() as u64 == read.from.tail_len() as u64 + read.len;
-        self.chunk = Chunk::new(read.from, bytes).filter(|_| is_whole && entry.has_head(&head));
+        let is_cut = !is_whole || !entry.has_head(&head);
+        self.chunk = Chunk::new(read.from, bytes).filter(|_| !is_cut);
         if self.chunk.is_some() {
             entry.verify();
         } else {
-            entry.reject();
+            entry.reject(is_cut);
+        }
+    }
+
+    /// Lets `write` append lines of an entry. `None` if the entry is gone or the source is stopped.
+    fn append<T>(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        serial: u64,
+        write: impl FnOnce(&mut Cursor, &mut Output<'_, '_>) -> T,
+    ) -> Option<T> {
+        let (route, entry) = (self.route.as_ref()?, self.registry.entries.get_mut(&serial)?);
+        let salt = XxHash3_128::oneshot_with_seed(self.seed.unwrap_or(0), &serial.to_le_bytes());
+        let (before, labels) = (entry.cursor.next, Labels::new(&self.plan, &entry.name));
+        let mut streams = self.partials.take(&entry.name);
+        for partial in streams.iter_mut().flatten() {
+            // A replay must see all that follows a partial line, also in the other stream.
+            if partial.holds.iter().all(|hold| hold.0 != serial) {
+                partial.holds.push((serial, before));
+            }
+            self.moved.extend(partial.holds.iter().map(|hold| hold.0));
+        }
+        let mut out = Output {
+            batch: &mut cx.batch,
+            route,
+            plan: &self.plan,
+            file: Stamp { path: &entry.path, salt, read_at: cx.now.wall.0, labels: &labels },
+            serial,
+            end: entry.is_finished.then_some(entry.record.size),
+            streams: &mut streams,
+            sent: entry.record.sent,
+            empty_lines: &mut self.reporter.empty_lines,
+        };
+        let result = write(&mut entry.cursor, &mut out);
+        self.partials.put(&entry.name, streams);
+        if entry.cursor.next != before && self.moved.last() != Some(&serial) {
+            self.moved.push(serial);
+        }
+        Some(result)
+    }
+
+    /// Sends the partial lines of the logs that have ended.
+    fn flush_partials(&mut self, cx: &mut SourceCtx<'_>) {
+        while let Some(name) = self.ended.pop() {
+            let last = self.registry.entries.iter().rfind(|(serial, entry)| {
+                entry.name == name && self.partials.hold(&name, **serial).is_some()
+            });
+            match last.map(|(serial, _)| *serial) {
+                Some(serial) => {
+                    _ = self.append(cx, serial, |cursor, out| cursor.held = out.flush())
+                }
+                None => _ = self.partials.take(&name),
+            }
         }
     }
 
     /// Requests the read that a credit covers.
     fn read(&mut self, cx: &mut SourceCtx<'_>) {
         let Some((read @ Read { serial, from, len }, _)) = self.next.take() else { return };
-        let inode = self.registry.entries[&serial].record.inode;
+        let Some(entry) = self.registry.entries.get_mut(&serial) else { return };
+        entry.read_at = cx.now.mono;
+        let inode = entry.record.inode;
         let (offset, len) = (from.offset - from.tail_len() as u64, from.tail_len() + len as usize);
         let buffer = std::mem::take(&mut self.spare);
         cx.request(request(FileRequest::Read { inode, offset, len, buffer }));
@@ -199,7 +268,7 @@ impl Files {
             return;
         }
         if cx.now.mono >= self.scan_at {
-            let mut scan = self.registry.scan();
+            let mut scan = self.registry.scan(cx.now);
             scan.find_ends = self.seed.is_none() && self.plan.starts_at_end;
             cx.request(request(FileRequest::Scan(scan)));
             self.pending = Some(Pending::Scan(cx.now.mono));
@@ -219,6 +288,7 @@ impl Files {
     /// Drops what is read and not appended. The cursors still point to it.
     fn drop_input(&mut self) {
         (self.next, self.chunk, self.spare) = (None, None, Vec::new());
+        self.ended.clear();
         if let Some(Pending::Read(read)) = self.pending {
             self.pending = Some(Pending::Cancelled(read.bytes()));
         }
@@ -262,32 +332,19 @@ impl Source for Files {
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        let (Some(route), Some(chunk), Some(Read { serial, len, .. }), false) =
-            (&self.route, &mut self.chunk, self.last, cx.batch.is_blocked())
+        if self.route.is_none() || cx.batch.is_blocked() {
+            return Ok(Polled::Idle);
+        }
+        self.flush_partials(cx);
+        let (Some(mut chunk), Some(Read { serial, len, .. })) = (self.chunk.take(), self.last)
         else {
             return Ok(Polled::Idle);
         };
-        if let Some(entry) = self.registry.entries.get_mut(&serial) {
-            let salt =
-                XxHash3_128::oneshot_with_seed(self.seed.unwrap_or(0), &serial.to_le_bytes());
-            let mut out = Output {
-                batch: &mut cx.batch,
-                route,
-                max_line_bytes: self.plan.max_line_bytes,
-                file: Stamp { path: &entry.path, salt, read_at: cx.now.wall.0 },
-                empty_lines: &mut self.reporter.empty_lines,
-            };
-            let before = entry.cursor.next;
-            let is_used_up = chunk.append(&mut entry.cursor, &mut out);
-            if entry.cursor.next != before && self.moved.last() != Some(&serial) {
-                self.moved.push(serial);
-            }
-            if !is_used_up {
-                return Ok(Polled::More);
-            }
+        if self.append(cx, serial, |cursor, out| chunk.append(cursor, out)) == Some(false) {
+            self.chunk = Some(chunk);
+            return Ok(Polled::More);
         }
-        let used = self.chunk.take().filter(|_| len <= READ_BYTES);
-        self.spare = used.map(|chunk| chunk.bytes).unwrap_or_default();
+        self.spare = if len <= READ_BYTES { chunk.bytes } else { Vec::new() };
         self.proceed(cx);
         Ok(Polled::Idle)
     }
@@ -343,34 +400,38 @@ impl Source for Files {
         Unsealed { moves_position: !self.moved.is_empty(), linger, event_time: None }
     }
 
-    fn sealed(&mut self, id: BatchId, _: u64) {
-        let entries = &self.registry.entries;
-        let position = |serial| Some((id, serial, entries.get(&serial)?.cursor.next));
-        self.sealed.extend(self.moved.drain(..).filter_map(position));
+    fn sealed(&mut self, batch: BatchId, _: u64) {
+        let progress = |serial| {
+            let entry = self.registry.entries.get(&serial)?;
+            let position = self.partials.hold(&entry.name, serial).unwrap_or(entry.cursor.next);
+            let is_plain = self.plan.format == FileFormat::Lines;
+            let sent = if is_plain { 0 } else { entry.cursor.next.offset.max(entry.record.sent) };
+            Some(Progress { batch, serial, position, sent })
+        };
+        self.sealed.extend(self.moved.drain(..).filter_map(progress));
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((id, serial, position)) = self.sealed.pop_front_if(|it| it.0 < below) {
-            self.registry.entries.entry(serial).and_modify(|entry| entry.record.acked = position);
-            self.acked.push_back((id, serial, position));
+        while let Some(progress) = self.sealed.pop_front_if(|it| it.batch < below) {
+            if let Some(entry) = self.registry.entries.get_mut(&progress.serial) {
+                (entry.record.acked, entry.record.sent) = (progress.position, progress.sent);
+            }
+            self.acked.push_back(progress);
         }
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        let Registry { entries, next_serial, .. } = &self.registry;
-        let state = State {
-            seed: self.seed,
-            next_serial: *next_serial,
-            lost_bytes: self.reporter.lost_bytes,
-            entries: entries.iter().map(|(serial, entry)| (*serial, entry.save())).collect(),
-        };
-        FORMAT.encode(&state, report::position(&self.registry, |entry| entry.record.acked.offset))
+        let Registry { next_serial, history, .. } = self.registry;
+        let lost_bytes = self.reporter.lost_bytes;
+        let header = Header { seed: self.seed, next_serial, lost_bytes, history };
+        let shown = report::position(&self.registry, |entry| entry.record.acked.offset);
+        checkpoint::encode(header, &self.registry.entries, shown)
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some((_, serial, position)) = self.acked.pop_front_if(|it| it.0 < durable.below())
-        {
-            self.registry.entries.entry(serial).and_modify(|it| it.durable = position.offset);
+        while let Some(done) = self.acked.pop_front_if(|it| it.batch < durable.below()) {
+            let entry = self.registry.entries.entry(done.serial);
+            entry.and_modify(|it| it.durable = done.position.offset);
         }
         cx.request(Action::Committed(Ok(())));
     }
@@ -379,9 +440,8 @@ impl Source for Files {
         self.drop_input();
         self.moved.clear();
         self.sealed.clear();
-        for entry in self.registry.entries.values_mut() {
-            entry.cursor = Cursor::at(entry.record.acked);
-        }
+        self.partials = Partials::default();
+        self.registry.rewind();
     }
 
     fn lag_as_of(&self) -> Option<Millis> {

@@ -1,81 +1,89 @@
 //! The followed files. Compares each listing with them, and decides which file is which.
 //!
 //! An entry follows content, not a name or an inode. When its inode is absent or has other content,
-//! the next scan searches its directory for the renamed file or for a copy. Every file that a glob
-//! matches and no entry claims gets a new entry, which starts at offset 0.
+//! the next scan searches its directory for the renamed file, a copy or an archive. Every matched
+//! file and every new sibling that no entry claims gets a new entry, which starts at offset 0. An
+//! entry lasts as long as a sibling has its content, so that the sibling is not sent again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::entry::{Entry, Origin, Presence};
-use super::io::{Comparison, Found, Inode, Listing, MAX_FILES, Scan, Skip, Skipped, shown};
+use super::checkpoint::{self, Header, History};
+use super::entry::{Entry, Origin, Presence, Stage};
+use super::io::{
+    Comparison, Followed, Found, Inode, Listing, Packing, Position, Scan, Skip, shown,
+};
 use super::lines::Cursor;
+use super::report::Changes;
+use super::round::Round;
+use super::{copies, rotation, schedule};
 use crate::config::FilePlan;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
-/// A new file that repeats a followed one waits this long after its last change for the original
-/// to be truncated, and at most [`MAX_COPY_WAIT`]. Then it is read as a file of its own.
-const COPY_WAIT: Duration = Duration::from_secs(3);
-const MAX_COPY_WAIT: Duration = Duration::from_secs(60);
+/// How long a missing file is searched for, because a scan can fall between a rotation's steps.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
+/// The same if no other file waits for it, and the longest that other files wait for an archive.
+const LONG_SEARCH_TIME: Duration = Duration::from_secs(5);
+/// The most entries of siblings that are not followed. Above it, [`History::since`] moves.
+const MAX_RETIRED: usize = 1000;
 
 /// The entries by serial number, which is the order in which they were created.
 pub(super) struct Registry {
     plan: Arc<FilePlan>,
     pub entries: BTreeMap<u64, Entry>,
     pub next_serial: u64,
+    pub history: History,
     /// The entries below this serial are on disk, so the ids of their lines survive a crash.
     pub saved_below: u64,
     /// The entries below this serial come from the checkpoint.
     restored_below: u64,
-}
-
-/// What a listing has changed.
-#[derive(Default)]
-pub(super) struct Changes {
-    /// Another scan must follow before anything is read.
-    pub needs_scan: bool,
-    /// The checkpoint has changed.
-    pub needs_save: bool,
-    pub notes: Vec<String>,
-    pub warnings: Vec<String>,
-    /// Bytes that were written and can no longer be read, each with its description.
-    pub losses: Vec<(u64, String)>,
-    pub skipped: Vec<Skipped>,
-    /// New files were examined, so `skipped` lacks none.
-    pub is_complete: bool,
-}
-
-/// One listing while it is compared with the entries.
-struct Round<'a> {
-    now: Millis,
-    listing: &'a Listing,
-    /// The entry that each file belongs to.
-    claimed: HashMap<Inode, u64>,
-    changes: Changes,
+    /// The entries that had something to read after the last scan, so that idle ones cost no time.
+    unread: VecDeque<u64>,
+    /// A new file has found no room in the checkpoint.
+    is_full: bool,
+    /// The new siblings of the last scan, with their modification times and when those changed.
+    sighted: HashMap<Inode, (u64, Millis)>,
 }
 
 impl Registry {
-    pub fn new(plan: Arc<FilePlan>, entries: BTreeMap<u64, Entry>, next_serial: u64) -> Registry {
+    pub fn new(plan: Arc<FilePlan>, header: Header, entries: BTreeMap<u64, Entry>) -> Registry {
+        let Header { next_serial, history, .. } = header;
         Registry {
             plan,
             entries,
             next_serial,
+            history,
             saved_below: next_serial,
             restored_below: next_serial,
+            unread: VecDeque::new(),
+            is_full: false,
+            sighted: HashMap::new(),
         }
     }
 
     /// The request for the next listing.
-    pub fn scan(&self) -> Scan {
-        let mut scan = Scan::default();
+    pub fn scan(&self, now: Now) -> Scan {
+        let since = self.history.since.unwrap_or(nanoseconds(now));
+        let mut scan = Scan { keep: schedule::open_order(&self.entries), since, ..Scan::default() };
         for entry in self.entries.values().filter(|entry| entry.presence != Presence::Gone) {
-            scan.keep.push(entry.record.inode);
+            scan.followed.push(Followed {
+                inode: entry.record.inode,
+                path: entry.path.clone(),
+                name: entry.name.clone(),
+                is_rotated: entry.place.is_rotated,
+            });
             if entry.presence == Presence::Missing {
-                scan.search.push(entry.directory().into());
+                scan.search.push((entry.directory().into(), entry.earliest_copy()));
             }
+            scan.compare.extend(entry.successor.map(|successor| Comparison {
+                copy: entry.record.inode,
+                original: successor,
+                position: Position::default(),
+            }));
             if let Origin::CopyOf(originals, _) = &entry.origin {
                 let originals = originals.iter().filter_map(|serial| self.entries.get(serial));
                 scan.compare.extend(originals.map(|original| Comparison {
@@ -85,46 +93,94 @@ impl Registry {
                 }));
             }
         }
-        scan.search.sort();
-        scan.search.dedup();
+        scan.search.sort_by(|a, b| (a.0.as_os_str(), a.1).cmp(&(b.0.as_os_str(), b.1)));
+        scan.search.dedup_by(|a, b| a.0.as_os_str() == b.0.as_os_str());
         scan
     }
 
     /// Takes the answer to [`Registry::scan`]. Lines of the `busy` entry are still in memory.
-    pub fn handle_listing(&mut self, listing: &Listing, now: Millis, busy: Option<u64>) -> Changes {
-        let changes = Changes { skipped: listing.skipped.clone(), ..Changes::default() };
-        let mut round = Round { now, listing, claimed: HashMap::new(), changes };
-        let searched = self.confirm(&mut round);
+    pub fn handle_listing(&mut self, listing: &Listing, now: Now, busy: Option<u64>) -> Changes {
+        let mut round = Round::new(listing, now.mono, busy);
+        let displaced = self.confirm(&mut round);
+        round.reserve_unfinished_archives();
+        if !displaced.is_empty() {
+            round.index(&self.entries);
+        }
+        for serial in displaced.into_iter().rev() {
+            match self.entries.get(&serial).map(|entry| entry.presence) {
+                Some(Presence::Missing) => self.relocate(&mut round, serial),
+                Some(_) => self.replace(&mut round, serial),
+                None => {}
+            }
+        }
         // A file that looks new may be the one that an entry has just lost.
-        round.changes.is_complete = !round.changes.needs_scan;
-        for serial in searched {
-            self.relocate(&mut round, serial);
+        if !round.changes.needs_scan {
+            self.admit(&mut round, nanoseconds(now));
         }
         if round.changes.is_complete {
-            self.admit(&mut round);
-            self.detect_copies(&round);
+            let (entries, below) = (&mut self.entries, self.restored_below);
+            round.changes.needs_save |=
+                copies::detect(entries, &listing.differing, below, now.mono);
+            self.forget_oldest_siblings(nanoseconds(now));
         }
-        self.retire(&mut round, busy);
+        self.retire(&mut round);
+        self.find_unread();
         round.changes
     }
 
-    /// The entry to read next. Files take turns, and the previous turn was that of `last`.
-    pub fn choose(&self, last: Option<u64>) -> Option<u64> {
-        let mut names = HashSet::new();
-        let unread = self.entries.range(..self.saved_below).filter(|(_, entry)| entry.has_unread());
-        let mut ready = unread
-            .filter(|(_, entry)| names.insert(entry.name.as_os_str()) && entry.is_ready())
-            .map(|(serial, _)| *serial);
-        let first = ready.next()?;
-        [first].into_iter().chain(ready).find(|serial| Some(*serial) > last).or(Some(first))
+    /// The entry to read next, if the previous turn was that of `last`.
+    pub fn choose(&mut self, last: Option<u64>) -> Option<u64> {
+        let entries = &self.entries;
+        let is_read = |serial: &mut u64| !entries.get(&*serial).is_some_and(Entry::has_unread);
+        while self.unread.pop_front_if(is_read).is_some() {}
+        let saved = self.unread.iter().take_while(|serial| **serial < self.saved_below);
+        schedule::choose(saved.filter_map(|serial| entries.get_key_value(serial)), last)
     }
 
-    /// Updates the entries whose files are where they were. Returns the others, if this listing
-    /// has searched for them.
+    /// Moves each cursor back to the acked position.
+    pub fn rewind(&mut self) {
+        for Entry { cursor, record, .. } in self.entries.values_mut() {
+            let is_verified = cursor.is_verified;
+            *cursor = Cursor::at(record.acked);
+            cursor.is_verified = is_verified;
+        }
+        self.find_unread();
+    }
+
+    fn find_unread(&mut self) {
+        let unread = self.entries.iter().filter(|(_, entry)| entry.has_unread());
+        self.unread = unread.map(|(serial, _)| *serial).collect();
+    }
+
+    pub fn followed(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.values().filter(|entry| entry.stage == Stage::Followed)
+    }
+
+    /// Those of the `names` under which nothing more will be read.
+    pub fn ended<'a>(&self, names: impl Iterator<Item = &'a Arc<Path>>) -> Vec<Arc<Path>> {
+        let mut names: HashSet<&Arc<Path>> = names.collect();
+        if !names.is_empty() {
+            let has_ended = |it: &Entry| {
+                let is_over = it.is_finished || it.packing == Packing::Partial;
+                (is_over && it.is_read() || it.presence == Presence::Gone)
+                    && it.cursor.held.is_none()
+            };
+            for entry in self.followed().filter(|entry| !has_ended(entry)) {
+                names.remove(&entry.name);
+            }
+        }
+        let mut names: Vec<_> = names.into_iter().cloned().collect();
+        names.sort();
+        names
+    }
+
+    /// Updates the entries whose files are where they were. Returns those that may be replaced,
+    /// and the missing ones that this listing has searched for, the youngest first.
     fn confirm(&mut self, round: &mut Round<'_>) -> Vec<u64> {
-        let files: HashMap<Inode, &Found> =
-            round.listing.files.iter().map(|found| (found.inode, found)).collect();
-        let mut searched = Vec::new();
+        let listing = round.listing;
+        let files: HashMap<Inode, &Found> = listing.files.iter().map(|it| (it.inode, it)).collect();
+        let unreadable: HashSet<Inode> = listing.skipped.iter().filter_map(|it| it.inode).collect();
+        let mut displaced = Vec::new();
         // After a truncation two entries may name one inode, which belongs to the younger.
         for (&serial, entry) in self.entries.iter_mut().rev() {
             let (inode, before) = (entry.record.inode, entry.presence);
@@ -135,206 +191,293 @@ impl Registry {
             match files.get(&inode) {
                 Some(found) if is_free && entry.is_continued_by(found) => {
                     round.claimed.insert(inode, serial);
+                    review(entry, found, &self.plan);
                     round.changes.needs_save |= entry.update(found, round.now);
-                    match found.unsuited() {
-                        // The file was empty when it was found.
-                        Some(Skip::Compressed | Skip::Utf16) => entry.is_wanted = false,
-                        // The globs may have changed since the last run.
-                        None if before != Presence::Open && !self.plan.matches(&entry.name) => {
-                            entry.is_wanted = entry.is_matched;
-                            entry.name = found.name.clone().unwrap_or_else(|| entry.name.clone());
-                        }
-                        _ => {}
-                    }
+                    displaced.extend(entry.may_be_replaced().then_some(serial));
                     continue;
                 }
-                Some(_) if before != Presence::Missing => entry.reject(),
-                None if round.listing.skipped.iter().any(|it| it.inode == Some(inode)) => {
-                    entry.presence = Presence::Closed;
+                Some(found) if before != Presence::Missing && entry.has_inode(found) => {
+                    entry.reject(true);
+                }
+                None if unreadable.contains(&inode) => {
+                    entry.presence = Presence::Unreadable;
                     continue;
                 }
                 _ => entry.presence = Presence::Missing,
             }
+            entry.successor = None;
             match before {
-                Presence::Missing => searched.push(serial),
+                Presence::Missing => displaced.push(serial),
                 _ => round.changes.needs_scan = true,
             }
         }
-        searched
+        displaced
+    }
+
+    /// Moves an entry whose open file was deleted to a longer copy under its name, as rsync and
+    /// editors leave one. That takes two scans, of which the second compares the files.
+    fn replace(&mut self, round: &mut Round<'_>, serial: u64) {
+        let archive = round.find_copy(&self.entries, serial).map(|found| found.inode);
+        round.reserved.extend(archive);
+        let found = round.find_replacement(&self.entries, serial).filter(|_| archive.is_none());
+        let Some(entry) = self.entries.get_mut(&serial) else { return };
+        let compared = entry.successor.take();
+        let Some(found) = found else { return };
+        round.changes.needs_scan = true;
+        if compared != Some(found.inode) {
+            entry.successor = Some(found.inode);
+        } else if round.listing.differing.contains(&(entry.record.inode, found.inode)) {
+            entry.reject_successor(found);
+        } else {
+            self.move_to_copy(round, serial, found, false);
+        }
     }
 
     /// Moves a missing entry to the file that has its content now, or gives it up.
     fn relocate(&mut self, round: &mut Round<'_>, serial: u64) {
         let Some(entry) = self.entries.get(&serial) else { return };
-        let files = &round.listing.files;
-        let is_truncated = files.iter().any(|found| entry.has_inode(found));
-        let is_free = |found: &&Found| !round.claimed.contains_key(&found.inode);
-        let moved = files.iter().filter(is_free).find(|found| entry.is_continued_by(found));
-        let successor = moved.or_else(|| self.find_copy(round, serial).filter(|_| is_truncated));
-        let is_unsearchable = self.awaits_directory(round.listing, entry);
-        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
-        if let Some(unread) = successor.and_then(|it| round.claimed.insert(it.inode, serial)) {
-            self.entries.remove(&unread);
+        let (is_truncated, renumbered) = (round.is_truncated(entry), round.find_renumbered(entry));
+        let copy = || round.find_copy(&self.entries, serial);
+        let replacement = || round.find_replacement(&self.entries, serial);
+        if renumbered.is_none()
+            && let Some(found) = copy().or_else(replacement)
+        {
+            return self.move_to_copy(round, serial, found, is_truncated);
         }
         let Some(entry) = self.entries.get_mut(&serial) else { return };
-        if let Some(found) = successor {
-            if moved.is_none() {
-                let copy = shown(&found.path);
-                let text = format!("{path} was truncated; its copy {copy} is read from {offset}");
-                round.changes.notes.push(text);
-                entry.move_to_copy(found, round.now);
-            } else {
-                entry.update(found, round.now);
-            }
-            round.changes.needs_scan = true;
-        } else if is_unsearchable {
+        if let Some(found) = renumbered {
+            round.claimed.insert(found.inode, serial);
+            review(entry, found, &self.plan);
+            entry.update(found, round.now);
+            (round.changes.needs_scan, round.changes.needs_save) = (true, true);
             return;
-        } else {
-            let what = if is_truncated { "was truncated and has no copy" } else { "is gone" };
-            let text = format!("{path} {what}; anything written after offset {offset} is lost");
-            round.changes.warnings.push(text);
-            entry.presence = Presence::Gone;
         }
+        let searched = round.now.since(*entry.missing_since.get_or_insert(round.now));
+        let is_followed = entry.stage == Stage::Followed;
+        if searched < if is_followed { SEARCH_TIME } else { LONG_SEARCH_TIME }
+            || round.awaits_directory(entry, self.is_full)
+        {
+            return;
+        }
+        if round.awaits_copy(entry) {
+            entry.is_overdue = searched >= LONG_SEARCH_TIME;
+            return;
+        }
+        if is_followed {
+            round.changes.report_gone(entry, is_truncated);
+        }
+        (entry.presence, entry.is_wanted) = (Presence::Gone, is_followed);
         (entry.cursor, entry.error) = (Cursor::at(entry.cursor.next), None);
         round.changes.needs_save = true;
     }
 
-    /// The entry's directory cannot be searched now. One that is missing may never return, so its
-    /// entry gives way to a file that takes its name or needs its place.
-    fn awaits_directory(&self, listing: &Listing, entry: &Entry) -> bool {
-        let gives_way = || {
-            let is_full = self.entries.len() >= MAX_FILES;
-            let is_rival = |found: &Found| match &found.name {
-                Some(name) => *name == entry.name || is_full && !found.is_open,
-                None => false,
+    fn move_to_copy(&mut self, round: &mut Round<'_>, serial: u64, to: &Found, is_truncated: bool) {
+        if let Some(unread) = round.claimed.insert(to.inode, serial) {
+            self.entries.remove(&unread);
+        }
+        if is_truncated && to.is_archive() {
+            // The copy from which the archive was made may have an entry too.
+            let is_source = |it: &Entry| {
+                let has_left = it.place.is_deleted || it.presence == Presence::Missing;
+                let is_rotated = rotation::bases(rotation::file_name(&it.path)).next().is_some();
+                has_left && is_rotated && it.origin != Origin::Distinct && it.resembles(&to.head)
             };
-            listing.files.iter().any(is_rival)
-        };
-        let mut skipped = listing.skipped.iter().filter(|it| *it.path == *entry.directory());
-        skipped.any(|it| it.why != Skip::MissingDirectory || !gives_way())
+            let sources = self.entries.range(serial + 1..).filter(|(_, it)| is_source(it));
+            let source = sources.min_by_key(|(_, it)| it.record.modified.abs_diff(to.modified));
+            if let Some(source) = source.map(|it| *it.0) {
+                self.entries.remove(&source);
+            }
+        }
+        let Some(entry) = self.entries.get_mut(&serial) else { return };
+        if entry.stage == Stage::Followed {
+            let (path, copy, offset) =
+                (shown(&entry.path), shown(&to.path), entry.cursor.next.offset);
+            let what = if is_truncated { "truncated" } else { "replaced" };
+            let text = format!("{path} was {what}; its copy {copy} is read from {offset}");
+            round.changes.notes.push(text);
+        }
+        entry.move_to_copy(to, is_truncated, round.now);
+        (round.changes.needs_scan, round.changes.needs_save) = (true, true);
     }
 
-    /// The file that is most likely a copy of the entry's. The first read confirms or rejects it.
-    fn find_copy<'a>(&self, round: &Round<'a>, serial: u64) -> Option<&'a Found> {
-        let entry = self.entries.get(&serial)?;
-        let is_available = |found: &Found| match round.claimed.get(&found.inode) {
-            Some(owner) => *owner > serial && self.entries[owner].origin != Origin::Distinct,
-            // A copy ends before the position only if a scan saw the original grow past it, and
-            // that scan gave a matched copy an entry.
-            None => found.name.is_none() || found.size >= entry.cursor.next.offset,
+    /// Creates entries for the new siblings and then for the new matched files, oldest first.
+    fn admit(&mut self, round: &mut Round<'_>, wall: u64) {
+        let is_first = self.history.since.is_none();
+        let Some(mut new) = self.new_siblings(round, wall) else {
+            round.changes.needs_scan = true;
+            return;
         };
-        let is_candidate = |found: &&Found| {
-            entry.resembles(&found.head)
-                && (found.name.is_some() || entry.is_namesake(&found.path))
-                && !entry.has_inode(found)
-                && !entry.rejected.contains(&found.inode)
-                && found.unsuited().is_none()
-                && is_available(found)
-        };
-        let candidates = round.listing.files.iter().filter(is_candidate);
-        candidates.max_by_key(|found| (found.size >= entry.cursor.next.offset, found.modified))
-    }
-
-    /// Creates entries for the new files, oldest first.
-    fn admit(&mut self, round: &mut Round<'_>) {
-        let is_new = |found: &&Found| !round.claimed.contains_key(&found.inode);
-        let mut new: Vec<&Found> = round.listing.files.iter().filter(is_new).collect();
-        new.sort_by_key(|found| (found.modified, &found.name));
-        for found in new {
+        let since = *self.history.since.get_or_insert(wall);
+        (round.changes.is_complete, self.is_full) = (true, false);
+        round.changes.needs_save |= is_first;
+        self.reuse_empty_entries(round, &mut new);
+        let listing = round.listing;
+        let is_new = |it: &&Found| it.name.is_some() && round.is_free(it);
+        let mut matched: Vec<&Found> = listing.files.iter().filter(is_new).collect();
+        matched.retain(|it| it.modified >= self.history.skipped_before);
+        matched.sort_by_key(|found| (found.modified, &found.name));
+        for found in matched {
             let Some(name) = found.name.clone() else { continue };
-            let is_full = self.entries.len() >= MAX_FILES;
-            if let Some(why) = found.unsuited().or(is_full.then_some(Skip::TooMany)) {
-                round.changes.skipped.push(Skipped { path: name, inode: Some(found.inode), why });
+            match found.unsuited() {
+                Some(why) => round.changes.skip(name, found.inode, why),
+                None => new.push(Entry::new(found, name, round.now)),
+            }
+        }
+        if new.is_empty() {
+            return;
+        }
+        let mut used: usize = checkpoint::sizes(self.entries.values()).iter().sum();
+        let mut admitted = Vec::new();
+        // The newest get the room that there is.
+        for (size, entry) in checkpoint::sizes(new.iter()).into_iter().zip(new).rev() {
+            let modified = entry.record.modified;
+            let room = if modified < since { checkpoint::ROOM_FOR_OLD } else { checkpoint::ROOM };
+            if used + size <= room {
+                used += size;
+                admitted.push(entry);
+            } else if is_first && self.plan.starts_at_end && self.restored_below == 0 {
+                self.history.skipped_before =
+                    self.history.skipped_before.max(since.min(modified + 1));
+            } else if entry.stage == Stage::Followed {
+                self.is_full = true;
+                round.changes.skip(entry.path, entry.record.inode, Skip::TooMany);
+            }
+        }
+        for entry in admitted.into_iter().rev() {
+            round.changes.report_new(&entry);
+            self.entries.insert(self.next_serial, entry);
+            self.next_serial += 1;
+        }
+    }
+
+    /// Entries for the siblings that hold lines which no entry has had. `None` if one is listed for
+    /// the first time: the next scan shows whether it is part of a rotation that this one missed.
+    fn new_siblings(&mut self, round: &mut Round<'_>, wall: u64) -> Option<Vec<Entry>> {
+        let (since, listing, now) = (self.history.since, round.listing, round.now);
+        let is_new = |it: &&Found| {
+            it.name.is_none()
+                && it.log.as_ref().is_some_and(|log| round.is_free(it) && self.plan.matches(log))
+                && (it.is_blank() || !it.head.is_empty())
+                // An older file that is compressed later may get a new time, so it needs an entry.
+                && (it.modified >= since.unwrap_or(wall) || since.is_none() && !it.is_archive())
+        };
+        let mut siblings: Vec<&Found> = listing.files.iter().filter(is_new).collect();
+        let before = std::mem::take(&mut self.sighted);
+        for found in &siblings {
+            let unchanged = before.get(&found.inode).filter(|it| it.0 == found.modified);
+            self.sighted.insert(found.inode, *unchanged.unwrap_or(&(found.modified, now)));
+        }
+        if since.is_some() && siblings.iter().any(|found| !before.contains_key(&found.inode)) {
+            return None;
+        }
+        siblings.sort_by_cached_key(|&found| rotation::age(&found.path, found.modified));
+        let mut new = Vec::new();
+        for found in siblings {
+            let Some(name) = found.log.clone() else { continue };
+            let is_quiet = now.since(self.sighted[&found.inode].1) >= self.plan.rotate_wait;
+            if let Some(why) = found.unsuited() {
+                if since.is_some() {
+                    round.changes.skip(found.path.clone(), found.inode, why);
+                }
+            } else if since.is_none() || !found.is_blank() || is_quiet {
+                let mut entry = Entry::new(found, name, now);
+                if since.is_none() || found.is_blank() {
+                    entry.stage = Stage::Ignored;
+                }
+                if since.is_some() && found.is_blank() {
+                    round.changes.report_damage(&entry);
+                }
+                new.push(entry);
+            }
+        }
+        Some(new)
+    }
+
+    /// An empty file has no head by which its copy could be found. Its entry therefore goes to the
+    /// oldest new sibling, which keeps the order of the lines and their ids.
+    fn reuse_empty_entries(&mut self, round: &mut Round<'_>, siblings: &mut Vec<Entry>) {
+        for (serial, entry) in &mut self.entries {
+            let was_empty = std::mem::replace(&mut entry.was_empty, entry.record.head_len == 0);
+            if !was_empty || entry.place.is_rotated || entry.cursor.next.offset > 0 {
                 continue;
             }
-            let text = format!("following {} from offset {}", shown(&name), found.end.offset);
-            round.changes.notes.push(text);
-            self.entries.insert(self.next_serial, Entry::new(found, name, round.now));
-            self.next_serial += 1;
-            (round.changes.needs_scan, round.changes.needs_save) = (true, true);
-        }
-    }
-
-    /// Decides for each new file whether it waits, as a possible copy of an older one.
-    fn detect_copies(&mut self, round: &Round<'_>) {
-        let differing: HashSet<_> = round.listing.differing.iter().copied().collect();
-        let decide = |(&serial, entry): (&u64, &Entry)| {
-            let (originals, since) = match &entry.origin {
-                Origin::Unknown if entry.presence == Presence::Open && entry.backlog() > 0 => {
-                    (self.originals(serial, entry), round.now)
-                }
-                Origin::CopyOf(originals, since) => {
-                    let is_repeated = |serial: &u64| {
-                        let pair = |original: &Entry| (entry.record.inode, original.record.inode);
-                        self.entries.get(serial).is_some_and(|it| !differing.contains(&pair(it)))
-                    };
-                    (originals.iter().copied().filter(is_repeated).collect(), *since)
-                }
-                Origin::Unknown | Origin::Distinct => return None,
+            let is_copy = |it: &Entry| {
+                it.stage == Stage::Followed && it.name == entry.name && !entry.resembles(&it.head)
             };
-            let is_distinct = originals.is_empty()
-                || round.now.since(entry.changed_at) >= COPY_WAIT
-                || round.now.since(since) >= MAX_COPY_WAIT;
-            let origin =
-                if is_distinct { Origin::Distinct } else { Origin::CopyOf(originals, since) };
-            Some((serial, origin))
-        };
-        for (serial, origin) in self.entries.iter().filter_map(decide).collect::<Vec<_>>() {
-            self.entries.entry(serial).and_modify(|entry| entry.origin = origin);
+            if let Some(at) = siblings.iter().position(is_copy) {
+                round.claimed.retain(|_, owner| owner != serial);
+                *entry = siblings.remove(at);
+                round.changes.report_new(entry);
+            }
         }
     }
 
-    /// The older entries with the head of a new one. A copy never takes its original's name.
-    fn originals(&self, serial: u64, new: &Entry) -> Vec<u64> {
-        let is_original = |(serial, old): &(&u64, &Entry)| {
-            let is_established = old.origin == Origin::Distinct || **serial < self.restored_below;
-            is_established && old.resembles(&new.head) && old.name != new.name
-        };
-        self.entries.range(..serial).filter(is_original).map(|(serial, _)| *serial).collect()
+    fn forget_oldest_siblings(&mut self, wall: u64) {
+        let retired = self.entries.iter().filter(|(_, entry)| entry.stage != Stage::Followed);
+        let mut retired: Vec<_> =
+            retired.map(|(serial, it)| (it.record.modified, *serial)).collect();
+        retired.sort_unstable();
+        let excess = retired.len().saturating_sub(MAX_RETIRED);
+        for (modified, serial) in retired.into_iter().take(excess).filter(|it| it.0 < wall) {
+            self.entries.remove(&serial);
+            self.history.since = self.history.since.max(Some(modified + 1));
+        }
     }
 
-    /// Reports lost bytes, and forgets the entries that have nothing more to deliver.
-    fn retire(&mut self, round: &mut Round<'_>, busy: Option<u64>) {
-        let Round { now, changes, .. } = round;
+    /// Finishes rotated files, reports lost bytes, and closes what has nothing more to deliver.
+    fn retire(&mut self, round: &mut Round<'_>) {
+        let Round { now, changes, busy, .. } = round;
         let wait = self.plan.rotate_wait;
         self.entries.retain(|serial, entry| {
-            let is_read = entry.presence == Presence::Open && !entry.has_unread();
-            let is_expired = is_read && !entry.is_matched && now.since(entry.changed_at) >= wait;
+            changes.needs_save |= !entry.is_wanted;
+            if !entry.is_wanted || entry.stage != Stage::Followed || *busy == Some(*serial) {
+                return entry.is_wanted;
+            }
+            let is_quiet = entry.packing == Packing::Whole || now.since(entry.changed_at) >= wait;
+            // The next scan may still find a successor.
+            let is_settled = changes.is_complete;
+            let has_ended = entry.is_present() && entry.place.is_rotated && is_quiet;
+            entry.is_finished =
+                has_ended && entry.packing != Packing::Partial && (is_settled || entry.is_finished);
+            let is_read = entry.is_read();
+            let is_expired = is_read && has_ended && is_settled && !entry.place.is_matched;
             let is_over = is_expired || entry.presence == Presence::Gone;
-            let is_idle = entry.is_wanted && busy != Some(*serial);
-            if is_idle && (is_over || is_read) {
+            if is_over || (is_read && entry.packing != Packing::Partial) {
                 changes.report_loss(entry, is_over);
+                // No read verifies a copy that ends before the position.
+                entry.verify();
             }
-            let is_done = is_idle && is_over && entry.record.acked == entry.cursor.next;
-            if is_done && is_expired {
-                let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
-                changes
-                    .notes
-                    .push(format!("closed the rotated or deleted {path} at offset {offset}"));
+            if !is_over || entry.record.acked != entry.cursor.next {
+                return true;
             }
-            changes.needs_save |= is_done || !entry.is_wanted;
-            entry.is_wanted && !is_done
+            changes.needs_save = true;
+            if is_expired {
+                changes.report_closed(entry);
+                entry.stage = Stage::Retired;
+            }
+            is_expired && (entry.place.is_sibling || entry.place.is_deleted)
         });
     }
 }
 
-impl Changes {
-    /// Reports the written bytes that the entry's file lacks. If the entry `is_over`, its last line
-    /// is lost too unless it has a newline.
-    fn report_loss(&mut self, entry: &mut Entry, is_over: bool) {
-        let (record, read) = (&mut entry.record, entry.cursor.next.offset);
-        let end = if is_over { read } else { read.max(record.size) };
-        if record.written <= end {
-            return;
+/// Decides whether an entry is still wanted, given the file that it is about to be updated from.
+fn review(entry: &mut Entry, found: &Found, plan: &FilePlan) {
+    entry.resume_if_changed(found);
+    let was_blank = entry.record.head_len == 0 && !found.head.is_empty();
+    if entry.stage == Stage::Ignored && (found.name.is_some() || was_blank) {
+        entry.is_wanted = false;
+    } else if let Some(Skip::Compressed | Skip::Utf16) = found.unsuited() {
+        // The file was empty when it was found.
+        entry.is_wanted = false;
+    } else if !entry.is_listed && !plan.matches(&entry.name) {
+        // The globs have changed since the last run.
+        match found.name.clone().or(found.log.clone().filter(|log| plan.matches(log))) {
+            Some(name) => entry.name = name,
+            None => entry.is_wanted = false,
         }
-        let why = match entry.presence {
-            Presence::Gone => "the file was truncated or removed before they were read",
-            _ if record.written > record.size => "they were written after the file was copied",
-            _ => "the last line of the rotated or deleted file has no newline",
-        };
-        let (bytes, name) = (record.written - end, shown(&entry.name));
-        self.losses
-            .push((bytes, format!("{bytes} bytes at offset {end} of {name} are lost: {why}")));
-        (record.written, self.needs_save) = (end, true);
     }
+}
+
+fn nanoseconds(now: Now) -> u64 {
+    now.wall.0.saturating_mul(1000)
 }

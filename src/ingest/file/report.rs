@@ -1,14 +1,15 @@
 //! What a file source tells its operator: log lines, the condition, and the figures of status.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::entry::Entry;
-use super::io::{Skipped, shown};
-use super::registry::{Changes, Registry};
+use super::entry::{Entry, Presence, Stage};
+use super::io::{Inode, Packing, Skip, Skipped, shown};
+use super::registry::Registry;
 use crate::config::{FilePlan, MAX_LINE_BYTES};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::status::advice::with_fix;
@@ -32,6 +33,82 @@ pub(crate) struct FileStatus {
     pub lost_bytes: u64,
     /// Empty lines that were skipped, since the daemon started.
     pub empty_lines: u64,
+}
+
+/// What a listing has changed.
+#[derive(Default)]
+pub(super) struct Changes {
+    /// Another scan must follow before anything is read.
+    pub needs_scan: bool,
+    /// The checkpoint has changed.
+    pub needs_save: bool,
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+    /// Bytes that were written and can no longer be read, each with its cause. The number is 0 if
+    /// no scan has seen them.
+    pub losses: Vec<(u64, String)>,
+    pub skipped: Vec<Skipped>,
+    /// New files were examined, so `skipped` lacks none.
+    pub is_complete: bool,
+}
+
+impl Changes {
+    pub fn skip(&mut self, path: Arc<Path>, inode: Inode, why: Skip) {
+        self.skipped.push(Skipped { path, inode: Some(inode), why });
+    }
+
+    pub fn report_new(&mut self, entry: &Entry) {
+        if entry.stage == Stage::Followed {
+            let path = shown(if entry.place.is_matched { &entry.name } else { &entry.path });
+            self.notes.push(format!("following {path} from offset {}", entry.cursor.next.offset));
+        }
+        (self.needs_scan, self.needs_save) = (true, true);
+    }
+
+    pub fn report_closed(&mut self, entry: &Entry) {
+        if entry.packing == Packing::Partial {
+            self.report_damage(entry);
+        }
+        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        self.notes.push(format!("closed the rotated or deleted {path} at offset {offset}"));
+    }
+
+    pub fn report_damage(&mut self, entry: &Entry) {
+        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        let why = "is cut off, damaged, or needs more than 128 MiB to decode";
+        self.losses.push((0, format!("{path} {why}; its lines after offset {offset} are lost")));
+    }
+
+    /// The search for the entry's content has failed.
+    pub fn report_gone(&mut self, entry: &Entry, is_truncated: bool) {
+        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        let rest = format!("anything written after offset {offset} is lost");
+        if is_truncated {
+            self.losses.push((0, format!("{path} was truncated and has no copy; {rest}")));
+        } else if entry.is_listed || entry.record.head_len == 0 {
+            self.notes.push(format!("{path} is gone, and was read to offset {offset}"));
+        } else {
+            self.warnings.push(format!("{path} is gone; {rest}"));
+        }
+    }
+
+    /// Reports the written bytes that the entry's file lacks, or all unread ones if it `is_over`.
+    pub fn report_loss(&mut self, entry: &mut Entry, is_over: bool) {
+        let (record, read) = (&mut entry.record, entry.cursor.next.offset);
+        let end = if is_over { read } else { read.max(record.size) };
+        if record.written <= end {
+            return;
+        }
+        let why = match (entry.presence, entry.packing) {
+            (Presence::Gone, _) => "the file was truncated or removed before they were read",
+            (_, Packing::Partial) => "the archive that had them is cut off or damaged",
+            _ => "they were written after the file was copied",
+        };
+        let (bytes, name) = (record.written - end, shown(&entry.name));
+        self.losses
+            .push((bytes, format!("{bytes} bytes at offset {end} of {name} are lost: {why}")));
+        (record.written, self.needs_save) = (end, true);
+    }
 }
 
 pub(super) struct Reporter {
@@ -80,7 +157,7 @@ impl Reporter {
     }
 
     fn condition(&self, files: &Registry, now: Millis) -> (Reason, String) {
-        let entries = || files.entries.values();
+        let entries = || files.followed();
         if let Some((entry, size)) = entries().find_map(|it| Some((it, it.cursor.held?))) {
             let (offset, path) = (entry.cursor.next.offset, shown(&entry.path));
             let detail = format!(
@@ -115,7 +192,7 @@ impl Reporter {
                 let more = and_more(unfinished.count());
                 format!("the line at offset {offset} of {path} waits for its newline (LF){more}")
             }
-            None if files.entries.is_empty() => "no file matches paths".to_owned(),
+            None if entries().next().is_none() => "no file matches paths".to_owned(),
             None => String::new(),
         };
         (reason::RUNNING, detail)
@@ -123,8 +200,8 @@ impl Reporter {
 
     pub fn figures(&self, files: &Registry) -> FileStatus {
         FileStatus {
-            followed: files.entries.len() as u64,
-            backlog_bytes: files.entries.values().map(Entry::backlog).sum(),
+            followed: files.followed().count() as u64,
+            backlog_bytes: files.followed().map(Entry::backlog).sum(),
             lost_bytes: self.lost_bytes,
             empty_lines: self.empty_lines,
         }
@@ -138,12 +215,11 @@ pub(super) fn position(files: &Registry, offset: impl Fn(&Entry) -> u64) -> Stri
         let cut = path.ceil_char_boundary(path.len().saturating_sub(PATH_BYTES_SHOWN));
         format!("{}{}:{}", if cut > 0 { "…" } else { "" }, &path[cut..], offset(entry))
     };
-    let shown: Vec<String> =
-        files.entries.values().rev().take(POSITIONS_SHOWN).map(place).collect();
+    let shown: Vec<String> = files.followed().rev().take(POSITIONS_SHOWN).map(place).collect();
     if shown.is_empty() {
         return "no file".to_owned();
     }
-    shown.join(", ") + &and_more(files.entries.len() - shown.len())
+    shown.join(", ") + &and_more(files.followed().count() - shown.len())
 }
 
 fn and_more(count: usize) -> String {

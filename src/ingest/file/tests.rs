@@ -1,17 +1,23 @@
 //! The checkpoint of a file source. `tests/sim/file.rs` and `tests/e2e/file.rs` test its behaviour.
 
-use std::path::Path;
-
-use super::io::{Found, Inode, MAX_FILES, MAX_PATH_BYTES};
+use super::entry::{Entry, Stage};
+use super::io::{Found, Inode, MAX_PATH_BYTES, Packing};
 use super::*;
 use crate::statefile::routed::OpaqueCheckpoint;
 
+const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v2.file");
+
 /// The saved offset in the file with this `content`, if at least `head` bytes of it identify it.
 pub(crate) fn saved_offset(checkpoint: &[u8], content: &[u8], head: usize) -> Option<u64> {
-    let state: State = postcard::from_bytes(checkpoint).expect("a checkpoint");
-    let entries = state.entries.into_iter().map(|(_, saved)| Entry::restore(saved));
-    let ours = entries.filter(|it| it.record.size >= head as u64 && it.has_head(content));
+    let entries = open(2, checkpoint).expect("a checkpoint").registry.entries.into_values();
+    let ours = entries.filter(|it| it.record.head_len >= head && it.has_head(content));
     ours.map(|entry| entry.record.acked.offset).max()
+}
+
+fn open(version: u16, bytes: &[u8]) -> Result<Files, CheckpointError> {
+    let (kind, display) = ("file".to_owned(), String::new());
+    let saved = OpaqueCheckpoint { kind, version, bytes: bytes.into(), display };
+    Files::new(plan(), Some(&Checkpoint::Opaque(saved)))
 }
 
 fn plan() -> Arc<FilePlan> {
@@ -21,6 +27,9 @@ fn plan() -> Arc<FilePlan> {
         max_line_bytes: 100,
         poll_interval: Duration::ZERO,
         rotate_wait: Duration::ZERO,
+        format: FileFormat::Lines,
+        path_header: None,
+        is_keyed: false,
     })
 }
 
@@ -33,6 +42,9 @@ fn entry(path: &str, name: &str, number: u64) -> Entry {
         head: vec![b'a'; HEAD_BYTES].into(),
         path: Path::new(path).into(),
         name: None,
+        log: None,
+        packing: Packing::Plain,
+        is_deleted: false,
         is_open: true,
         end: Position::new(number, b"a\n"),
     };
@@ -45,32 +57,51 @@ fn encoded(files: &mut Files) -> OpaqueCheckpoint {
 }
 
 #[test]
-fn a_checkpoint_of_version_1_opens_and_is_written_again_unchanged() {
+fn a_checkpoint_of_version_1_opens() {
     let frozen: &[u8] = &[
         1, 7, 5, 9, 1, 4, 208, 15, 208, 15, 208, 15, 128, 8, 156, 244, 225, 202, 154, 225, 218,
         174, 74, 208, 15, 208, 15, 208, 15, 152, 180, 146, 156, 182, 206, 252, 160, 232, 1, 6, 47,
         108, 47, 97, 46, 49, 1, 4, 47, 108, 47, 97,
     ];
-    let mut files = Files::new(plan(), None).unwrap();
-    (files.seed, files.registry.next_serial, files.reporter.lost_bytes) = (Some(7), 5, 9);
-    files.registry.entries.insert(4, entry("/l/a.1", "/l/a", 2000));
-    let saved = encoded(&mut files);
-    assert_eq!((&saved.bytes[..], &*saved.display), (frozen, "/l/a.1:2000"));
-    let mut opened = Files::new(plan(), Some(&Checkpoint::Opaque(saved.clone()))).unwrap();
-    assert_eq!(encoded(&mut opened), saved);
-    let cut = OpaqueCheckpoint { bytes: frozen[..frozen.len() - 1].into(), ..saved };
-    let refused = Files::new(plan(), Some(&Checkpoint::Opaque(cut)));
-    assert!(matches!(refused, Err(CheckpointError::Damaged(_))));
+    let files = open(1, frozen).unwrap();
+    assert_eq!(
+        (files.seed, files.registry.next_serial, files.reporter.lost_bytes),
+        (Some(7), 5, 9)
+    );
+    let (opened, expected) = (&files.registry.entries[&4], entry("/l/a.1", "/l/a", 2000));
+    assert_eq!(opened.record, expected.record);
+    assert_eq!((&opened.path, &opened.name), (&expected.path, &expected.name));
+    assert!(matches!(open(1, &frozen[..frozen.len() - 1]), Err(CheckpointError::Damaged(_))));
 }
 
 #[test]
-fn the_most_files_with_the_longest_paths_fit_into_a_checkpoint() {
+fn a_checkpoint_of_version_2_opens_and_is_written_again_unchanged() {
     let mut files = Files::new(plan(), None).unwrap();
-    let [path, name] = ["p", "n"].map(|letter| letter.repeat(MAX_PATH_BYTES));
-    for serial in (0..=u64::MAX).rev().take(MAX_FILES) {
+    (files.seed, files.registry.next_serial, files.reporter.lost_bytes) = (Some(7), 7, 9);
+    files.registry.history = checkpoint::History { since: Some(11), skipped_before: 3 };
+    let (mut old, mut new) = (entry("/l/a.2.gz", "/l/a", 2000), entry("/l/a", "/l/a", 3000));
+    (old.stage, old.record.is_archive, old.record.modified) = (Stage::Retired, true, 12);
+    (new.record.size, new.record.written, new.record.sent) = (3200, 3300, 3100);
+    files.registry.entries.extend([(4, old), (6, new)]);
+    let saved = encoded(&mut files);
+    assert_eq!((&saved.bytes[..], &*saved.display), (GOLDEN, "/l/a:3000"));
+    let mut opened = open(2, GOLDEN).unwrap();
+    assert_eq!(encoded(&mut opened), saved);
+    assert_eq!(opened.registry.entries[&6].record, files.registry.entries[&6].record);
+    assert!(matches!(open(2, &GOLDEN[..GOLDEN.len() - 1]), Err(CheckpointError::Damaged(_))));
+}
+
+#[test]
+fn entries_that_have_outgrown_a_checkpoint_do_not_prevent_a_save() {
+    let mut files = Files::new(plan(), None).unwrap();
+    for serial in 0..1200 {
+        let [path, name] =
+            [0, 1].map(|it| (serial % 5 * 2 + it).to_string().repeat(MAX_PATH_BYTES));
         files.registry.entries.insert(serial, entry(&path, &name, u64::MAX));
     }
     let saved = encoded(&mut files);
     assert!(saved.bytes.len() <= 1 << 20, "{} bytes", saved.bytes.len());
     assert!(saved.display.len() <= 1024, "{}", saved.display);
+    let kept = open(2, &saved.bytes).unwrap().registry.entries;
+    assert!(kept.len() > 1000 && kept.contains_key(&1199), "{}", kept.len());
 }

@@ -1,0 +1,150 @@
+//! The names that rotation gives to a log's earlier files, which are its *siblings*.
+//!
+//! The rules are narrow, because a sibling is sent although no glob matches it.
+
+use std::cmp::Reverse;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use crate::config::FilePlan;
+
+const ARCHIVE_EXTENSIONS: [&str; 7] = [".gz", ".zst", ".zstd", ".bz2", ".xz", ".lz4", ".zip"];
+const MAX_INDEX_DIGITS: usize = 3;
+const MIN_DATE_DIGITS: usize = 6;
+
+pub(crate) fn file_name(path: &Path) -> &[u8] {
+    path.file_name().unwrap_or_default().as_bytes()
+}
+
+/// `name` without the extension of an archive, if it has one.
+pub(crate) fn unpacked(name: &[u8]) -> Option<&[u8]> {
+    ARCHIVE_EXTENSIONS.iter().find_map(|extension| name.strip_suffix(extension.as_bytes()))
+}
+
+fn is_index(text: &[u8]) -> bool {
+    (1..=MAX_INDEX_DIGITS).contains(&text.len()) && text.iter().all(u8::is_ascii_digit)
+}
+
+fn is_date(text: &[u8]) -> bool {
+    text.get(..4).is_some_and(|year| year.iter().all(u8::is_ascii_digit))
+        && text.iter().all(|byte| byte.is_ascii_digit() || b"-_.:TZ".contains(byte))
+        && text.iter().filter(|byte| byte.is_ascii_digit()).count() >= MIN_DATE_DIGITS
+}
+
+/// Each name that `name` may have been rotated from, with the index or date that it has gained.
+fn splits(name: &[u8]) -> Vec<(Vec<u8>, &[u8])> {
+    let plain = unpacked(name).unwrap_or(name);
+    let is_archive = plain.len() < name.len();
+    let dot = plain.iter().rposition(|byte| *byte == b'.');
+    let mut all = Vec::new();
+    for end in [Some(plain.len()), dot].into_iter().flatten() {
+        let (stem, extension) = plain.split_at(end);
+        for at in (1..stem.len()).rev().filter(|at| b".-_".contains(&stem[*at])) {
+            let stamp = &stem[at + 1..];
+            // `worker.1.log` is more often a log of its own.
+            let may_be_index = stem[at] == b'.' && (extension.is_empty() || is_archive);
+            if is_date(stamp) || (may_be_index && is_index(stamp)) {
+                all.push(([&stem[..at], extension].concat(), stamp));
+            }
+        }
+    }
+    all.extend(is_archive.then(|| (plain.to_vec(), &[][..])));
+    all
+}
+
+/// The names that a file called `name` may have been rotated from, the likeliest first.
+pub(crate) fn bases(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    splits(name).into_iter().map(|(base, _)| base)
+}
+
+/// Sorts the siblings of one log, oldest first. A date counts before the modification time, which
+/// some programs renew when they compress.
+pub(super) fn age(path: &Path, modified: u64) -> (&[u8], u64, Reverse<(usize, &[u8])>) {
+    let stamps = || splits(file_name(path)).into_iter().map(|(_, stamp)| stamp);
+    let date = stamps().filter(|it| is_date(it)).max_by_key(|it| it.len()).unwrap_or_default();
+    let index = stamps().find(|it| is_index(it)).unwrap_or_default();
+    (date, modified, Reverse((index.len(), index)))
+}
+
+#[derive(Default)]
+struct Directory {
+    /// The matched name of each log, by its file name here. The two differ behind a link.
+    logs: HashMap<Vec<u8>, Arc<Path>>,
+    /// This directory as the globs spell it.
+    spelled: Option<Box<Path>>,
+}
+
+/// The known logs by their directories.
+#[derive(Default)]
+pub(crate) struct Logs(HashMap<Box<OsStr>, Directory>);
+
+impl Logs {
+    /// Adds the log that a glob matches as `name`, and that has a file at `path`.
+    pub fn add(&mut self, path: &Path, name: &Arc<Path>, is_rotated: bool) {
+        let Some(parent) = path.parent().map(Path::as_os_str) else { return };
+        if !self.0.contains_key(parent) {
+            self.0.insert(parent.into(), Directory::default());
+        }
+        let Some(directory) = self.0.get_mut(parent) else { return };
+        let (own, matched) = (file_name(path), file_name(name));
+        let has_letters = |base: &Vec<u8>| {
+            base.contains(&b'.') && base.last().is_some_and(u8::is_ascii_alphabetic)
+        };
+        let base = match is_rotated {
+            true => bases(own).find(|it| it == matched).or_else(|| bases(own).find(has_letters)),
+            false => Some(own.to_vec()),
+        };
+        let Some(base) = base else { return };
+        if base == matched && directory.spelled.is_none() {
+            directory.spelled = name.parent().map(Box::from);
+        }
+        directory.logs.entry(base).or_insert_with(|| name.clone());
+    }
+
+    pub fn directories(&self) -> impl Iterator<Item = &Path> {
+        self.0.keys().map(|directory| Path::new(&**directory))
+    }
+
+    /// The name of the known log of which `path` is a sibling.
+    pub fn known(&self, path: &Path) -> Option<Arc<Path>> {
+        let directory = self.0.get(path.parent()?.as_os_str())?;
+        bases(file_name(path)).find_map(|base| directory.logs.get(&base).cloned())
+    }
+
+    /// As [`Logs::known`], or else the name under which a glob would have matched the file.
+    pub fn name_of(&self, path: &Path, plan: &FilePlan) -> Option<Arc<Path>> {
+        self.known(path).or_else(|| {
+            let spelled = self.0.get(path.parent()?.as_os_str())?.spelled.as_ref()?;
+            let mut names = bases(file_name(path)).map(|it| spelled.join(OsStr::from_bytes(&it)));
+            names.find(|name| plan.matches(name)).map(Arc::from)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn siblings_have_an_index_or_a_date_and_neighbours_have_not() {
+        let is_sibling = |name: &str| bases(name.as_bytes()).any(|base| base == b"app.log");
+        let siblings = "app.log.1 app.log.12.gz app.log-20260131.zst app.log.20260131-235959.gz \
+                        app.log.2026-01-31_23 app-2026-01-31T23-59-59.000.log app.1.log.xz \
+                        app.log.gz app.2026-01-31.0.log.bz2";
+        siblings.split(' ').for_each(|name| assert!(is_sibling(name), "{name}"));
+        let others = "app.log app.log.bak app.log.pos app.log.1.tmp app-2.log app.1.log \
+                      app.log_8080 app.log.31337 app.log2 .app.log.1";
+        others.split(' ').for_each(|name| assert!(!is_sibling(name), "{name}"));
+    }
+
+    #[test]
+    fn siblings_sort_oldest_first() {
+        let key = |name, modified| age(Path::new(name), modified);
+        assert!(key("a.10.gz", 5) < key("a.9", 5) && key("a.1", 4) < key("a.2", 5));
+        assert!(key("0.log.20260101-000000.gz", 9) < key("0.log.20260101-000001", 5));
+    }
+}
