@@ -137,8 +137,10 @@ impl<'a> Round<'a> {
             Stage::Ignored => entries.values().filter(|it| it.resembles(&found.head)).count() == 1,
         };
         let is_candidate = |found: &&Found| {
-            let is_related =
-                || found.modified >= entry.earliest_copy() && entry.is_namesake(&found.path);
+            // logrotate gives the archive of a copy the older time of the original.
+            let is_recent = found.modified >= entry.earliest_copy()
+                || (found.is_archive() && self.is_free(found));
+            let is_related = || is_recent && entry.is_namesake(&found.path);
             entry.resembles(&found.head)
                 && (found.name.is_some() || is_related())
                 && !entry.has_inode(found)

@@ -78,6 +78,21 @@ fn a_matched_copy_that_is_compressed_is_neither_sent_nor_counted_as_lost() {
 }
 
 #[test]
+fn an_archive_may_be_older_than_the_copy_from_which_it_is_made() {
+    let rig = Rig::new("app.log", "");
+    rig.append("app.log", lines(0..10));
+    rig.expect(rig.start(), &lines(0..10));
+    rig.copy("app.log", "app.log.1");
+    let later = std::time::SystemTime::now() + std::time::Duration::from_secs(3600);
+    File::open(rig.path("app.log.1")).and_then(|file| file.set_modified(later)).expect("set");
+    rig.rewrite("app.log", lines(10..20));
+    rig.expect(rig.start(), &lines(0..20));
+    compress(&rig, "app.log.1", "app.log.1.gz");
+    rig.append("app.log", lines(20..30));
+    expect_without_loss(&rig, rig.start(), &lines(0..30));
+}
+
+#[test]
 fn the_copy_of_a_file_that_was_empty_comes_first() {
     let rig = Rig::new("app.log", "rotate_wait = \"50ms\"");
     rig.append("app.log", "");
