@@ -293,6 +293,32 @@ groups:
             Correct the routing, or set a default destination. Remove this alert if
             on_missing_destination = "drop" serves as a filter.
 
+      - alert: TidegateMessagesUndelivered
+        expr: |
+          increase(tidegate_message_outcomes_total{outcome!="unmatched"}[1h]) > 0
+          or tidegate_message_outcomes_total{outcome!="unmatched"} > 0
+            and on (job, instance) time() - process_start_time_seconds < 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} has messages that were {{ $labels.outcome }}
+          description: >-
+            `tidegate status` prints their number and the last cause. After you have removed the
+            cause, have the sender deliver them again, or run `tidegate dead-letters replay`.
+
+      - alert: TidegateMessagesUnmatched
+        expr: |
+          increase(tidegate_message_outcomes_total{outcome="unmatched"}[1h]) > 0
+          or tidegate_message_outcomes_total{outcome="unmatched"} > 0
+            and on (job, instance) time() - process_start_time_seconds < 3600
+        labels:
+          severity: info
+        annotations:
+          summary: Source {{ $labels.source }} has messages that no routing rule matches
+          description: >-
+            They went to the default destination, or are held. `tidegate status` prints the last
+            value. Remove this alert if the default destination is meant to take them.
+
   # A paused capture retains WAL too, so these alerts ignore a pause.
   - name: tidegate-replication-slots
     rules:

@@ -524,6 +524,56 @@ tests:
         exp_samples:
           - { labels: '{source="early"}', value: 1 }
 
+  - name: messages are refused or unmatched in an old process
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: -9000x80
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="hooks", outcome="refused"}'
+        values: 0x4 1x75
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="logs", outcome="unmatched"}'
+        values: 0x4 1x75
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="old", outcome="lost"}'
+        values: 4x80
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateMessagesUndelivered, exp_alerts: [] }
+      - { eval_time: 4m, alertname: TidegateMessagesUnmatched, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateMessagesUndelivered, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateMessagesUnmatched, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesUndelivered", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="hooks"}', value: 1 }
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesUnmatched", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="logs"}', value: 1 }
+
+  - name: messages are refused or unmatched before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
+        values: 0x80
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="hooks", outcome="refused"}'
+        values: 1x80
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="logs", outcome="unmatched"}'
+        values: 1x80
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="never", outcome="lost"}'
+        values: 0x80
+    alert_rule_test:
+      - { eval_time: 70m, alertname: TidegateMessagesUndelivered, exp_alerts: [] }
+      - { eval_time: 70m, alertname: TidegateMessagesUnmatched, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesUndelivered", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="hooks"}', value: 1 }
+      - expr: sum by (source) (ALERTS{alertname="TidegateMessagesUnmatched", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{source="logs"}', value: 1 }
+
   - name: a slot retains much WAL, also while paused
     interval: 1m
     input_series:

@@ -13,6 +13,7 @@ use super::group::Share;
 use super::ledger::{Change, Rates, Totals};
 use super::member_report::member_report;
 use super::reloads::Reloads;
+use super::requests::RequestCounts;
 use super::runtime::RuntimeApi;
 use crate::batch::SourceKey;
 use crate::config::{
@@ -29,7 +30,6 @@ use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::member_report::MemberReport;
 use crate::status::offsets::OffsetFigures;
 use crate::status::readiness::ReadinessStatus;
-use crate::status::requests::RequestCounts;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// Facts that only a reload changes.

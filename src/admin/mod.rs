@@ -27,6 +27,7 @@ mod offsets;
 mod process;
 mod reloads;
 pub(crate) mod report;
+pub(crate) mod requests;
 mod routed_metrics;
 mod routed_report;
 mod routes;

@@ -11,6 +11,7 @@ use super::routed_report::unmatched;
 use crate::shard::snapshot::{
     FileStatus, Latency, Rejection, RoutedSnapshot, SlotStatus, Stages, Watch,
 };
+use crate::status::outcomes::Outcome;
 use crate::time::Now;
 
 /// The `wal_status` values of Postgres. All their gauges are 0 while the slot retains no WAL.
@@ -128,7 +129,13 @@ fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     }
     let gaps =
         feeds.iter().filter_map(|(key, c)| Some((source(key), c.snapshot.status.gap_count()?)));
-    out.counter("tidegate_capture_gaps", "Gap records", gaps)
+    out.counter("tidegate_capture_gaps", "Gap records", gaps)?;
+    let outcomes = feeds.iter().flat_map(|(key, feed)| {
+        let count = |outcome| feed.snapshot.outcomes.count(outcome);
+        Outcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
+    });
+    let help = "Messages that did not reach their destination as configured, by outcome";
+    out.counter("tidegate_message_outcomes", help, outcomes)
 }
 
 /// The metrics that only a file source has.

@@ -10,7 +10,8 @@ use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{FileStatus, LsnGap, Rejection, RoutedSnapshot, SlotStatus};
-use crate::status::advice::Advisor;
+use crate::status::advice::{Advisor, Names};
+use crate::status::outcomes::Entry;
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct RoutedReport {
@@ -30,6 +31,7 @@ pub(super) struct RoutedReport {
     resets: u64,
     epoch: u64,
     routing: RoutingReport,
+    outcomes: Vec<OutcomeReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     files: Option<FileStatus>,
 }
@@ -106,9 +108,33 @@ struct RoutingReport {
     lost_tails: u64,
 }
 
+/// The messages with one outcome and one reason, since the start.
+#[derive(Clone, Debug, Serialize)]
+struct OutcomeReport {
+    outcome: &'static str,
+    reason: &'static str,
+    count: u64,
+    last_at: String,
+    last_cause: String,
+    advice: String,
+}
+
+impl OutcomeReport {
+    fn of(entry: &Entry, source: &str, advisor: &Advisor) -> OutcomeReport {
+        OutcomeReport {
+            outcome: entry.outcome.as_str(),
+            reason: entry.reason,
+            count: entry.count,
+            last_at: entry.last_at.to_string(),
+            last_cause: entry.last_cause.clone(),
+            advice: advisor.fill(entry.advice(), &Names::of(source)),
+        }
+    }
+}
+
 impl RoutedReport {
     pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> RoutedReport {
-        let shown = &view.snapshot;
+        let (shown, outcomes) = (&view.snapshot, view.snapshot.outcomes.entries().iter());
         RoutedReport {
             shard: view.shard,
             condition: ConditionReport::new(&shown.condition, shown.advice(advisor)),
@@ -131,6 +157,7 @@ impl RoutedReport {
             resets: shown.counters.resets,
             epoch: shown.epoch,
             routing: routing_report(shown),
+            outcomes: outcomes.map(|it| OutcomeReport::of(it, &shown.source, advisor)).collect(),
             files: shown.status.files,
         }
     }

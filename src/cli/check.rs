@@ -78,7 +78,7 @@ pub fn run(args: &CheckArgs) -> Exit {
         let (files, known) = (files.unwrap_or_default(), with_known_state(&plan, &saved));
         findings.extend(check_online::check(&known, &files, holder.is_some() || saved.has_members));
     }
-    let advisor = Advisor::new(&plan);
+    let advisor = Advisor::new(&plan).running(holder.is_some() || saved.has_members);
     for finding in &mut findings {
         finding.advice = advisor.fill(&finding.advice, &names_of(finding));
     }

@@ -11,8 +11,11 @@ use super::authority::{AuthoritySearch, NodeLinks};
 use super::read_ahead::{Poll, ReadAhead};
 use crate::batch::TopicName;
 use crate::config::{ClusterPlan, Config, MirrorPlan};
+use crate::fanout::Failure as Refusal;
 use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError, TopicInfo, Verify};
+use crate::iggy_wire::{
+    PollFrom, Polled, Relay, Reply, Request, SendTo, ServerError, TopicInfo, Verify,
+};
 use crate::ingest::history::end_of_last_poll;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::driver::link::Link;
@@ -164,6 +167,41 @@ impl Cluster {
         self.retry(async |link| link.call(call).await).await
     }
 
+    /// One request at a configured node. A refusal is a reply, unless a retry may help.
+    pub async fn ask(&mut self, request: &Request) -> Result<Result<Reply, Refusal>, ReadError> {
+        self.authority = None;
+        let ask = async |link: &mut Link| match link.ask(request).await {
+            Err(RequestError::Failed(Failure::Refused(code)))
+                if !(ServerError { code }).is_passing() =>
+            {
+                Ok(Err(Refusal::Refused(code)))
+            }
+            reply => reply.map(Ok),
+        };
+        self.retry(ask).await
+    }
+
+    /// Sends a batch to the current partition. Only a send that was not accepted is repeated.
+    pub async fn send(
+        &mut self,
+        to: &TopicName,
+        partition: u32,
+        record: Relay,
+    ) -> Result<(), ReadError> {
+        let TopicName { stream, topic } = to.clone();
+        let send = Request::Send { stream, topic, to: SendTo::Partition(partition), record };
+        let ask = async |link: &mut Link| match link.ask(&send).await {
+            Err(error @ RequestError::Failed(Failure::Refused(ServerError::NOT_ACCEPTED))) => {
+                Err(error)
+            }
+            reply => Ok(reply),
+        };
+        match self.retry(ask).await?.map_err(|error| ReadError::new(&self.plan.key, error))? {
+            Reply::Sent { base_offset: Some(_) } => Ok(()),
+            _ => Err(self.unexpected()),
+        }
+    }
+
     /// If the server will never name its nodes, they are the configured addresses.
     async fn read_nodes(&mut self) -> Result<Nodes, ReadError> {
         let roster = match self.retry(async |link| link.ask(&Request::ClusterMetadata).await).await
@@ -247,17 +285,39 @@ pub(super) fn with_clusters<T>(
     source: &MirrorPlan,
     work: impl AsyncFnOnce(&mut Clusters) -> Result<T, ReadError>,
 ) -> Result<T, ReadError> {
-    let failed = |error| ReadError::Refused(format!("no way to the clusters: {error}"));
-    let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
-    runtime.block_on(async {
-        let resolver = ResolverThread::for_clusters(&config.access);
-        let resolver = resolver.and_then(Resolver::new).map_err(failed)?;
+    with_resolver(config, async |resolver| {
         let [up, down] = [&source.from, &source.to].map(|plan| Cluster::new(plan, &resolver));
         let mut clusters = Clusters { up, down };
         let done = work(&mut clusters).await;
         clusters.up.close().await;
         clusters.down.close().await;
         done
+    })?
+}
+
+/// The same for one cluster.
+pub(super) fn with_cluster<T>(
+    config: &Config,
+    plan: &Arc<ClusterPlan>,
+    work: impl AsyncFnOnce(&mut Cluster) -> T,
+) -> Result<T, ReadError> {
+    with_resolver(config, async |resolver| {
+        let mut cluster = Cluster::new(plan, &resolver);
+        let done = work(&mut cluster).await;
+        cluster.close().await;
+        done
+    })
+}
+
+fn with_resolver<T>(
+    config: &Config,
+    work: impl AsyncFnOnce(Rc<Resolver>) -> T,
+) -> Result<T, ReadError> {
+    let failed = |error| ReadError::Refused(format!("no connection can be opened: {error}"));
+    let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
+    runtime.block_on(async {
+        let resolver = ResolverThread::for_clusters(&config.access);
+        Ok(work(resolver.and_then(Resolver::new).map_err(failed)?).await)
     })
 }
 

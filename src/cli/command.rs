@@ -4,8 +4,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::state::rebuild::failback;
 use super::{
-    Exit, check, config_command, cutover, iggy_connectors, log, loopback, manual, plan, plugin,
-    remote, report, route, run, state, verify,
+    Exit, check, config_command, cutover, dead_letters, iggy_connectors, log, loopback, manual,
+    plan, plugin, remote, report, route, run, state, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -35,6 +35,9 @@ enum Command {
     Config(config_command::ConfigCommand),
     /// Stop a mirror for good once it has caught up, so that its destination can take over
     Cutover(cutover::CutoverArgs),
+    /// List, show or replay the messages in a source's dead-letter topic
+    #[command(subcommand)]
+    DeadLetters(dead_letters::DeadLetterCommand),
     /// Mirror a million messages between two built-in brokers, killing the mirror on the way
     Demo(demo::DemoOptions),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
@@ -89,6 +92,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         Command::Completions(args) => manual::completions(&args, command_line()),
         Command::Config(command) => command.run(),
         Command::Cutover(args) => cutover::run(&args),
+        Command::DeadLetters(command) => command.run(),
         Command::Demo(options) => options.run(),
         Command::Failback(args) => failback::run(&args),
         Command::Loopback(args) => args.run(),

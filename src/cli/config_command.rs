@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
@@ -72,11 +73,20 @@ fn sizing_comment(plan: &Config) -> String {
     Sizing::plan(plan, &files).map(|sizing| format!("# {sizing}\n")).unwrap_or_default()
 }
 
+/// Sets a random admin token, in place of the first one that is commented out.
+fn with_token(starter: &str) -> Result<String, String> {
+    let random = ring::rand::generate::<[u8; 24]>(&ring::rand::SystemRandom::new());
+    let bytes =
+        random.map_err(|_| "the system gives no random bytes for the admin token")?.expose();
+    let token = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes);
+    Ok(starter.replacen("# token = ", &format!("token = \"{token}\"  # or "), 1))
+}
+
 /// Returns the text for standard output.
 fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
     let starter = |state_dir: &str| {
-        describe::starter(&kind.to_ascii_lowercase(), state_dir)
-            .ok_or_else(|| format!("{kind:?} is not a kind of source"))
+        let text = describe::starter(&kind.to_ascii_lowercase(), state_dir);
+        with_token(&text.ok_or_else(|| format!("{kind:?} is not a kind of source"))?)
     };
     if output == Path::new("-") {
         // Nothing is created, so the file names a directory that always exists.
@@ -108,7 +118,7 @@ fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
     written?;
     let file = shell_word(&file.to_string());
     Ok(format!(
-        "wrote {file}, with the state directory {state}\n\
+        "wrote {file}, with an admin token and the state directory {state}\n\
          Edit its addresses and names, then:\n  \
          tidegate check --config {file}\n  \
          tidegate run --config {file}"

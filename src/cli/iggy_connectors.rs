@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, value_parser};
 
-use super::{Exit, report};
+use super::{Exit, default_config, report};
 use crate::config::iggy_connectors::{self, Validated};
 use crate::config::{Config, RefusedSource};
 use crate::shard::snapshot::SourceFinding;
@@ -29,23 +30,40 @@ pub(super) fn add_flag(program: Command) -> Command {
         let flag = Arg::new(FLAG).long(FLAG).value_name("FILE").help(help).num_args(0..=1);
         let others = ["config"].into_iter().chain(has_admin.then_some("admin"));
         command
-            .mut_arg("config", |config| config.required(false).required_unless_present(FLAG))
+            .mut_arg("config", |config| {
+                let help = config.get_help().map(ToString::to_string).unwrap_or_default();
+                config.required(false).help(format!("{help}; {}", default_config::HELP))
+            })
             .arg(flag.value_parser(value_parser!(PathBuf)).conflicts_with_all(others))
     })
 }
 
-/// Parses a command line. The flag sets `config` to a path that `Config::load` translates.
+/// Parses a command line. The flag sets `config` to a path that `Config::load` translates. Without
+/// it and `--admin`, `config` has a default.
 pub(super) fn parse(program: Command, arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let matches = program.clone().try_get_matches_from(arguments)?;
     let last = super::command::innermost(&matches);
-    if !last.ids().any(|id| id == FLAG) {
+    let has = |name: &str| last.ids().any(|id| id == name);
+    let path: &'static Path = if has(FLAG) {
+        let file = last.get_one::<PathBuf>(FLAG).cloned().unwrap_or_default();
+        // clap takes only a static default.
+        Box::leak(iggy_connectors::marked(&file).into_boxed_path())
+    } else if has("config") || has("admin") || !takes_config(&program, &matches) {
         return Ok(matches);
-    }
-    let file = last.get_one::<PathBuf>(FLAG).cloned().unwrap_or_default();
-    // clap takes only a static default.
-    let path: &'static Path = Box::leak(iggy_connectors::marked(&file).into_boxed_path());
+    } else {
+        let missing = |text: String| clap::Error::raw(ErrorKind::MissingRequiredArgument, text);
+        default_config::find().map_err(missing)?
+    };
     let default = |it: Command| it.mut_arg("config", |it| it.default_value(path.as_os_str()));
     change_configured(program, &default).try_get_matches_from(arguments)
+}
+
+fn takes_config(command: &Command, matches: &ArgMatches) -> bool {
+    match matches.subcommand().and_then(|(name, next)| Some((command.find_subcommand(name)?, next)))
+    {
+        Some((command, next)) => takes_config(command, next),
+        None => command.get_arguments().any(|it| it.get_id() == "config"),
+    }
 }
 
 fn change_configured(command: Command, change: &dyn Fn(Command) -> Command) -> Command {

@@ -5,6 +5,8 @@
 //! and errors are one JSON object on standard output. A wrong command line exits with 2 like a
 //! wrong configuration.
 
+#[cfg(test)]
+mod advice_tests;
 pub mod announce;
 mod authority;
 pub mod check;
@@ -17,6 +19,8 @@ pub(crate) mod command;
 mod config_command;
 mod confirm;
 mod cutover;
+mod dead_letters;
+mod default_config;
 mod exit;
 mod iggy_connectors;
 mod last_seen;
@@ -27,6 +31,7 @@ mod manual;
 mod notify;
 mod observer;
 mod outages;
+mod outcome_log;
 mod panics;
 mod plan;
 mod plugin;
@@ -149,6 +154,9 @@ mod tests {
             "route explain --config f --source s --table a.b --row {} --key id --key x --json",
             "state export --config f --source orders --yes --json",
             "state show --config f",
+            "dead-letters list --config f --all --limit 5 --json",
+            "dead-letters show 7 --partition 1 --source s --topic s/t",
+            "dead-letters replay --dry-run",
             "state show --config f --json orders",
             "state reset --config f --source orders --yes --json",
             "state reset --config f --source orders --topic s/t --partition 0",
@@ -184,7 +192,6 @@ mod tests {
             "demo --keep routing",
             "demo --partitions 0",
             "demo --partitions 1001",
-            "run",
             "run --config f --iggy-connectors f",
             "status --admin h:1 --iggy-connectors f",
             "run --config f --log-level inof",

@@ -9,7 +9,9 @@ use super::announce::Announcer;
 use super::iggy_connectors;
 use super::last_seen::Recorder;
 use super::notify::Notifier;
+use super::outcome_log::OutcomeLog;
 use crate::admin::Board;
+use crate::admin::requests::RequestCounts;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError};
 use crate::control::reload::{Load, ReloadObserver};
@@ -17,13 +19,13 @@ use crate::shard::driver::clock::wall;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
-use crate::status::requests::RequestCounts;
 
 pub(super) struct Observer {
     /// The value of `--config`.
     file: PathBuf,
     board: Board,
     announcer: Announcer,
+    outcomes: OutcomeLog,
     notifier: Option<Notifier>,
     pub recorder: Recorder,
     /// The findings about the refused sources.
@@ -39,6 +41,7 @@ impl Observer {
             file: file.to_owned(),
             board,
             announcer: Announcer::with_advisor(started_at, Advisor::new(config)),
+            outcomes: OutcomeLog::default(),
             notifier: Notifier::from_environment(),
             recorder: Recorder::new(&config.daemon.state_dir),
             refused: iggy_connectors::refusal_findings(config, started_at),
@@ -46,8 +49,15 @@ impl Observer {
         }
     }
 
-    pub fn publish(&mut self, shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
+    pub fn publish(&mut self, mut shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
         findings.extend_from_slice(&self.refused);
+        let info = self.board.overview().info.clone();
+        for feed in shards.iter_mut().flat_map(|shard| &mut shard.routed) {
+            if let Some(requests) = info.requests.get(&feed.source) {
+                feed.outcomes.merge(requests.refusals());
+            }
+        }
+        self.outcomes.log(&shards, self.board.now().mono, self.draining.get());
         // The units of a group come and go without a reload.
         if self.board.overview().group.is_some() {
             self.announcer.forget_absent(&shards);

@@ -114,7 +114,8 @@ macro_rules! convert_snapshots {
                     }),
                 };
                 let counters = DeliveryCounters { messages, bytes, errors, resets };
-                RoutedSnapshot { status, counters, $($feed: old.$feed,)* }
+                let outcomes = Default::default();
+                RoutedSnapshot { status, counters, outcomes, $($feed: old.$feed,)* }
             }
         }
     };

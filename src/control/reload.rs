@@ -23,6 +23,7 @@ use super::security::SecurityFindings;
 use super::sources::{self, Start};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
 use super::{Control, source_lock};
+use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::config::{Config, Difference, RoutedPlan};
@@ -34,7 +35,6 @@ use crate::shard::snapshot::ShardStatus;
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
-use crate::status::requests::RequestCounts;
 use crate::workers::{Workers, mapping};
 
 /// The first and the longest wait before the sources that could not start are tried again.

@@ -16,6 +16,7 @@
 
 pub mod admission;
 pub mod breaker;
+pub(crate) mod dead_letter;
 pub mod destinations;
 pub mod dispatch;
 pub mod ensure;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::admission::{Disposition, Reason, disposition, judge};
+use super::dead_letter::Origin;
 use super::destinations::{DestId, Destinations, Standing};
 use super::naming::{Conversion, Named, RoutingColumn, RoutingColumns, Stripped};
 use super::partition::{self, PartitionRequest};
@@ -38,6 +39,7 @@ pub struct BoundRoute {
     key: Key,
     stripped: Vec<usize>,
     pub(super) columns: RoutingColumns,
+    pub(super) origin: Option<Arc<Origin>>,
 }
 
 impl BoundRoute {
@@ -87,7 +89,7 @@ impl BoundRoute {
     fn fixed(verdict: Verdict, meant: Option<&TopicName>) -> BoundRoute {
         let (place, meant) = (Place::Fixed(verdict), meant.cloned());
         let (stripped, columns) = Default::default();
-        BoundRoute { place, meant, key: Key::None, stripped, columns }
+        BoundRoute { place, meant, key: Key::None, stripped, columns, origin: None }
     }
 
     /// The same route with the key that every message of the source has, if there is one.
@@ -99,10 +101,9 @@ impl BoundRoute {
     /// Which partition a row asks for.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
-        if matches!(self.key, Key::None) {
-            PartitionRequest::Balanced
-        } else {
-            self.key.request(row)
+        match self.key {
+            Key::None => PartitionRequest::Balanced,
+            _ => self.key.request(row),
         }
     }
 
@@ -338,8 +339,8 @@ impl Router {
             names: [stream.map(column), topic.map(column)],
             key: key.indexes().iter().copied().map(column).collect(),
         };
-        let meant = meant.cloned();
-        Ok(self.with_transforms(BoundRoute { place, meant, key, stripped, columns }))
+        let (meant, origin) = (meant.cloned(), Origin::of_table(schema, name));
+        Ok(self.with_transforms(BoundRoute { place, meant, key, stripped, columns, origin }))
     }
 
     /// The route of a message that names its destination. With `key`, column 0 has its key.

@@ -7,18 +7,20 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use super::admission::{Disposition, Reason, dead_letter_headers, disposition};
+use super::dead_letter::{write_origin, write_source};
 use super::destinations::DestId;
 use super::group::Label;
-use super::naming::Named;
+use super::naming::{Named, shortened};
 use super::partition::PartitionRequest;
 use super::producer::refused::{Description, Unverified, remark};
 use super::producer::{Producer, Written};
-use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed};
+use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
 use super::transform::Prepared;
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
 use crate::iggy_wire::build::encode_header;
+use crate::status::outcomes::{Outcome, Outcomes};
 
 /// One message of a source. Routing reads its [`Columns`].
 pub(crate) trait Message: Columns {
@@ -68,13 +70,15 @@ pub(crate) struct Refusal {
     pub index: usize,
     /// `None`: that message has no destination.
     pub reason: Option<Reason>,
+    /// See [`Message::routed_field`].
+    pub field: Option<String>,
 }
 
 /// Where a message is written, with the reason if it is a dead letter.
 type Placement = (DestId, KeyChoice, Option<Reason>);
 
-/// Where each message of a list is written. `None`: the message is dropped.
-pub(crate) struct Admitted(Vec<Option<Placement>>);
+/// Where each message of a list is written (`None`: it is dropped), and what is counted then.
+pub(crate) struct Admitted(Vec<Option<Placement>>, Outcomes);
 
 impl Admitted {
     /// The destinations that get a message, each once.
@@ -215,11 +219,16 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
     ) -> Result<Admitted, Refusal> {
+        let (mut outcomes, mut field) = (self.producer.outcomes.empty(), None);
         let admit = |(index, message): (usize, M)| {
             let Ok(routed) = self.transformed(route, message, |writer, route, message| {
                 // It is counted when the message is appended.
                 message.unparsed = None;
-                Ok(writer.producer.route(route, &message))
+                let routed = writer.route(route, &message, Some(&mut outcomes));
+                if matches!(routed, Routed::Held(..) | Routed::Unmatched(_)) {
+                    field = message.routed_field();
+                }
+                Ok(routed)
             });
             match routed {
                 Routed::Destination(dest, choice) => Ok(Some((dest, choice, None))),
@@ -227,11 +236,14 @@ impl<'a> BatchWriter<'a> {
                     Ok(Some((dest, self.producer.any_partition(dest), Some(why))))
                 }
                 Routed::Dropped(_) => Ok(None),
-                Routed::Held(.., reason) => Err(Refusal { index, reason: Some(reason) }),
-                Routed::Unmatched(_) => Err(Refusal { index, reason: None }),
+                Routed::Held(.., reason) => {
+                    Err(Refusal { index, reason: Some(reason), field: field.take() })
+                }
+                Routed::Unmatched(_) => Err(Refusal { index, reason: None, field: field.take() }),
             }
         };
-        messages.enumerate().map(admit).collect::<Result<_, _>>().map(Admitted)
+        let places = messages.enumerate().map(admit).collect::<Result<_, _>>()?;
+        Ok(Admitted(places, outcomes))
     }
 
     /// Writes the messages that [`BatchWriter::admit_all`] has admitted. Each must fit a frame.
@@ -242,6 +254,7 @@ impl<'a> BatchWriter<'a> {
         admitted: Admitted,
     ) -> Result<(), M::Error> {
         let edits = route.transforms().is_some_and(|(_, transforms)| transforms.edits());
+        self.producer.outcomes.merge(admitted.1);
         for (message, place) in messages.zip(admitted.0) {
             match place {
                 Some((dest, choice, None)) if !edits => {
@@ -331,6 +344,10 @@ impl<'a> BatchWriter<'a> {
     ) -> Result<T, M::Error> {
         let mut prepared = Prepared::new(route, message, &mut self.producer.scratch, |_, _| {})?;
         let result = then(self, prepared.route, &mut prepared);
+        if let Some((name, error)) = prepared.unparsed {
+            let cause = || format!("{}: {error}", (&mut prepared).describe());
+            self.producer.outcomes.record((Outcome::Unreadable, name), 1, cause);
+        }
         if let Some(text) =
             prepared.unparsed.and_then(|it| self.producer.scratch.count_unparsed(it))
         {
@@ -351,9 +368,34 @@ impl<'a> BatchWriter<'a> {
         self.write(route, message, dest, choice, &headers.unwrap_or_default())
     }
 
+    /// Routes a message. A dropped or unmatched one is counted, in `pending` if that is given.
+    #[inline]
+    fn route(
+        &mut self,
+        route: &BoundRoute,
+        message: &impl Message,
+        pending: Option<&mut Outcomes>,
+    ) -> Routed {
+        let defaults = self.producer.router.counters.unmatched_default;
+        let routed = self.producer.route(route, message);
+        let Producer { router, outcomes, .. } = &mut *self.producer;
+        let what = match routed {
+            Routed::Dropped(why) => {
+                (Outcome::Dropped, why.map_or("no_destination", Reason::as_str))
+            }
+            Routed::Unmatched(_) => (Outcome::Unmatched, "no_destination"),
+            Routed::Destination(..) if router.counters.unmatched_default != defaults => {
+                (Outcome::Unmatched, "default_destination")
+            }
+            _ => return routed,
+        };
+        pending.unwrap_or(outcomes).record(what, 1, || cause(router, route, message));
+        routed
+    }
+
     /// Where a message is written. `None`: it is dropped.
     fn admit(&mut self, route: &BoundRoute, message: &mut impl Message) -> Option<Placement> {
-        Some(match self.producer.route(route, message) {
+        Some(match self.route(route, &*message, None) {
             // An open circuit closes by itself, so no operator has to decide about the message.
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, Reason::CircuitOpen) => {
                 (dest, choice, None)
@@ -389,8 +431,10 @@ impl<'a> BatchWriter<'a> {
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);
         if self.producer.refused.wants(dest, partition, is_likely) {
             let (batch, (id, _)) = (self.producer.batches(), message.identity());
-            let description = describe(route, message);
-            self.producer.refused.push(Unverified { dest, partition, batch, id, description });
+            let (description, mut origin) = (describe(route, message), Vec::new());
+            write_origin(&mut origin, route, message);
+            let row = Unverified { dest, partition, batch, id, description, origin };
+            self.producer.refused.push(row);
         }
         is_likely && policy == Disposition::DeadLetter
     }
@@ -408,6 +452,16 @@ impl<'a> BatchWriter<'a> {
         }
     }
 
+    fn record(
+        &mut self,
+        what: (Outcome, &'static str),
+        route: &BoundRoute,
+        message: &impl Message,
+    ) {
+        let Producer { router, outcomes, .. } = &mut *self.producer;
+        outcomes.record(what, 1, || cause(router, route, message));
+    }
+
     /// The user headers of a dead letter: the reason, the intended destination and the row.
     fn dead_letter_headers(
         &mut self,
@@ -416,10 +470,13 @@ impl<'a> BatchWriter<'a> {
         reason: Reason,
     ) -> Vec<u8> {
         self.log_first(route, message, reason.as_str(), false);
+        self.record((Outcome::DeadLettered, reason.as_str()), route, message);
         let (stream, topic) = self.producer.router.meant(route, message);
         let mut headers = Vec::new();
         dead_letter_headers(&mut headers, reason, stream, topic);
         describe(route, message).write_headers(&mut headers);
+        write_source(&mut headers, &self.producer.plan, reason);
+        write_origin(&mut headers, route, message);
         headers
     }
 
@@ -458,6 +515,7 @@ impl<'a> BatchWriter<'a> {
         }
         if how == Written::Dropped {
             self.log_first(route, &message, Reason::TooLarge.as_str(), true);
+            self.record((Outcome::Dropped, Reason::TooLarge.as_str()), route, &message);
         }
         if let Written::DeadLetter(dest, size) = how {
             let (id, origin_us) = message.identity();
@@ -479,6 +537,16 @@ fn destination(routed: Routed) -> Option<DestId> {
         | Routed::Unmatched(dest)
         | Routed::DeadLetter(dest, _) => Some(dest),
         Routed::Dropped(_) => None,
+    }
+}
+
+/// Names a message, the values that routed it, and the destination that they gave.
+#[cold]
+fn cause(router: &Router, route: &BoundRoute, message: &impl Message) -> String {
+    let (description, (stream, topic)) = (describe(route, message), router.meant(route, message));
+    match stream.is_empty() && topic.is_empty() {
+        true => description.to_string(),
+        false => format!("{description}, for {}/{}", shortened(stream), shortened(topic)),
     }
 }
 

@@ -88,4 +88,29 @@ pub fn encode_typed(headers: &mut Vec<u8>, key: &str, kind: u8, value: &[u8]) ->
     true
 }
 
+/// One user header as it is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UserHeader<'a> {
+    /// Its position in the encoded headers.
+    pub start: usize,
+    pub key: &'a [u8],
+    pub value: &'a [u8],
+}
+
+/// The headers that [`encode_typed`] has written, up to the first that is incomplete.
+pub(crate) fn user_headers(encoded: &[u8]) -> impl Iterator<Item = UserHeader<'_>> {
+    fn field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (length, rest) = bytes.get(1..)?.split_first_chunk()?;
+        rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
+    }
+    let mut rest = encoded;
+    std::iter::from_fn(move || {
+        let start = encoded.len() - rest.len();
+        let (key, after) = field(rest)?;
+        let (value, after) = field(after)?;
+        rest = after;
+        Some(UserHeader { start, key, value })
+    })
+}
+
 const KIND_STRING: u8 = 2;

@@ -7,6 +7,7 @@ use super::postgres_cdc::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::fanout::writer::BatchWriter;
+use crate::status::outcomes::Outcome;
 use crate::status::reason::Reason;
 use crate::time::{Millis, Now};
 
@@ -25,6 +26,11 @@ pub(crate) struct SourceCtx<'a> {
 impl SourceCtx<'_> {
     pub fn request(&mut self, action: Action) {
         self.actions.push(action);
+    }
+
+    /// Counts messages that do not reach their destination: see `Outcomes::record`.
+    pub fn record(&mut self, what: (Outcome, &'static str), count: u64, cause: &str) {
+        self.batch.producer().outcomes.record(what, count, || cause.to_owned());
     }
 
     pub fn info(&mut self, text: String) {

@@ -23,6 +23,7 @@ use crate::status::advice::{self, Advisor, Names};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
+use crate::status::outcomes::Outcomes;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
 pub use crate::status::{Condition, Status};
@@ -148,6 +149,7 @@ pub(crate) struct RoutedSnapshot {
     pub counters: DeliveryCounters,
     pub stages: Stages,
     pub outlet: ProducerCounters,
+    pub outcomes: Outcomes,
     pub destinations: Vec<DestinationSnapshot>,
     pub last_error: Arc<str>,
     pub failures: u32,
@@ -319,7 +321,7 @@ impl RoutedSnapshot {
         if oldest.is_some() && is_held.iter().any(|it| it.code == self.condition.reason) {
             template.push_str(
                 "; or lose the oldest batch for good with `tidegate abandon-batch --config \
-                 <config> <source> --oldest <oldest> --yes`",
+                 <config> <source> --oldest <oldest>`",
             );
         }
         advisor.fill(&template, &Names::of(&self.source).with_some("oldest", oldest))

@@ -9,15 +9,16 @@
 //! | setting | `key = value`, followed by ` in [table]` |
 //!
 //! "; or " separates alternatives. A template names values as `<source>`. [`Names`] supplies those
-//! of one feed, and the [`Advisor`] adds `<config>`, `<restart>` and `<reload>`. A quoted value
-//! contains neither a backtick nor `<`, so a name can never become a step or a placeholder.
-//!
+//! of one feed. The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and the
+//! [`STEPS`] that suit the daemon. A quoted value contains neither a backtick nor `<`, so a name
+//! can never become a step or a placeholder. A command that destroys data has no `--yes`.
 //! A reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use super::reason::{NONEMPTY_DESTINATION, Reason};
+use super::reason::{CHECKPOINT_UNREADABLE, NONEMPTY_DESTINATION, Reason, STATE_UNREADABLE};
+use super::remedies::{self, Remedies};
 use super::{Condition, Status};
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, RoutedPlan};
@@ -30,6 +31,22 @@ const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <co
 const RELOAD: &str = "reload with `tidegate reload --config <config>`";
 const RESTART_SOURCE: &str =
     "restart the source with `tidegate restart --config <config> <source>`";
+const START: &str =
+    " while the daemon is stopped, then start it with `tidegate run --config <config>`";
+const ACCEPT_AT_START: &str = "`tidegate run --config <config> --accept-gap=<source>`";
+/// Each placeholder with its text for a daemon that takes commands, and for any other.
+const STEPS: [(&str, &str, &str); 7] = [
+    // Only a reload applies a changed file, and only a restart ends an error without one.
+    ("<apply>", "<reload> and <restart>", RESTART_DAEMON),
+    ("<restart>", RESTART_SOURCE, RESTART_DAEMON),
+    ("<reload>", RELOAD, RESTART_DAEMON),
+    (ACCEPT_GAP, "`tidegate restart --config <config> <source> --accept-gap`", ACCEPT_AT_START),
+    // After `tidegate state` for a source in `Error`; around it for one that runs.
+    ("<start>", "", START),
+    ("<pause>", "pause the source with `tidegate pause --config <config> <source>`, ", ""),
+    ("<resume>", ", and resume it with `tidegate resume --config <config> <source>`", START),
+];
+const ACCEPT_GAP: &str = "<restart --accept-gap>";
 /// The steps that only the admin interface can take.
 const ADMIN_STEPS: [&str; 3] = ["`tidegate pause", "`tidegate resume", "`tidegate abandon-batch"];
 
@@ -51,10 +68,11 @@ pub(crate) fn template(condition: &Condition) -> String {
         let has_sql =
             steps.split('`').skip(1).step_by(2).any(|it| it.starts_with(char::is_uppercase));
         match (steps.contains("[sources."), condition.status == Status::Error) {
-            _ if steps.contains("`tidegate run") => steps.to_owned(),
+            _ if STEPS.iter().any(|(step, ..)| steps.contains(step)) => steps.to_owned(),
             (false, false) => steps.to_owned(),
             (false, true) if has_sql => format!("{steps}, then <restart>"),
-            _ => format!("{steps}, then {RESTART_DAEMON}"),
+            (false, true) => format!("{steps}, then <apply>"),
+            (true, _) => format!("{steps}, then <reload>"),
         }
     };
     fix.split("; or").map(complete).collect::<Vec<_>>().join("; or")
@@ -108,8 +126,12 @@ pub(crate) struct Advisor {
     has_admin: bool,
     /// The daemon's `[coordination] group`.
     group: Option<String>,
-    /// The names that the configuration gives each routed source.
-    sources: BTreeMap<String, Names>,
+    /// The daemon does not run, so a start applies every change.
+    is_stopped: bool,
+    /// The sources that the group shares.
+    shared: BTreeSet<String>,
+    /// What the configuration says about each routed source.
+    sources: BTreeMap<String, (Names, Remedies)>,
 }
 
 impl Advisor {
@@ -119,12 +141,46 @@ impl Advisor {
             is_translated: config.is_translated(),
             has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
             group: config.coordination.as_ref().map(|plan| plan.group.clone()),
+            is_stopped: false,
+            shared: config
+                .sources()
+                .map(|(key, _)| key.to_string())
+                .filter(|key| config.is_shared(key))
+                .collect(),
             sources: config
                 .routed
                 .iter()
-                .map(|it| (it.delivery.key.to_string(), configured(it)))
+                .map(|it| (it.delivery.key.to_string(), (configured(it), remedies::of(it))))
                 .collect(),
         }
+    }
+
+    /// For a command that may be used without a daemon.
+    pub fn running(self, is_running: bool) -> Advisor {
+        Advisor { is_stopped: !is_running, ..self }
+    }
+
+    /// Replaces the remedies and the steps.
+    fn expand(&self, template: &str, source: &str) -> String {
+        let remedies = self.sources.get(source).map(|(_, remedies)| remedies);
+        let is_for_mirror = remedies.is_some() && template == STATE_UNREADABLE.advice;
+        let mut text =
+            if is_for_mirror { CHECKPOINT_UNREADABLE.advice } else { template }.to_owned();
+        for (placeholder, remedy) in remedies.unwrap_or(&remedies::generic()) {
+            text = text.replace(placeholder, remedy);
+        }
+        if self.shared.contains(source) && !self.is_stopped {
+            // A command locks the state in etcd, and a running group accepts no gap.
+            let accept = format!("{ACCEPT_AT_START} after all members have stopped");
+            text = text.replace(ACCEPT_GAP, &accept);
+            text = ["<start>", "<pause>", "<resume>"]
+                .iter()
+                .fold(text, |text, it| text.replace(it, ""));
+        }
+        let takes_commands = self.has_admin && !self.is_stopped;
+        STEPS.iter().fold(text, |text, (placeholder, live, other)| {
+            text.replace(placeholder, if takes_commands { live } else { other })
+        })
     }
 
     /// The advice as an operator reads it.
@@ -132,9 +188,7 @@ impl Advisor {
         if !template.contains('<') && !self.is_translated {
             return template.to_owned();
         }
-        let restart = if self.has_admin { RESTART_SOURCE } else { RESTART_DAEMON };
-        let reload = if self.has_admin { RELOAD } else { RESTART_DAEMON };
-        let mut text = template.replace("<restart>", restart).replace("<reload>", reload);
+        let mut text = self.expand(template, names.get("source").unwrap_or_default());
         // A member with a mistyped group takes the copy of the right group for one without state.
         if let Some(group) = self.group.as_ref().filter(|_| template == NONEMPTY_DESTINATION.advice)
         {
@@ -154,7 +208,7 @@ impl Advisor {
         }
         let mut names = names.clone().with_some("config", self.config.as_ref());
         let configured = names.get("source").and_then(|key| self.sources.get(key));
-        names.0.extend(configured.into_iter().flat_map(|it| it.0.clone()));
+        names.0.extend(configured.into_iter().flat_map(|(it, _)| it.0.clone()));
         names.fill(&text)
     }
 }
@@ -164,8 +218,7 @@ fn configured(plan: &RoutedPlan) -> Names {
     let key = &*plan.delivery.key;
     let default = plan.delivery.routing.default.as_ref();
     let (stream, topic) = default.map_or((key, key), |to| (&*to.stream, &*to.topic));
-    let default = format!("{{ stream = {}, topic = {} }}", toml_text(stream), toml_text(topic));
-    let mut names = Names(vec![("default", default)]);
+    let mut names = Names(vec![("default", remedies::destination(stream, topic))]);
     if let Some(postgres) = plan.postgres() {
         names.0.push(("role", sql_name(&postgres.user)));
     }
@@ -177,6 +230,18 @@ pub(crate) fn is_unprintable(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
         || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
+}
+
+/// `text` with those characters escaped.
+pub(crate) fn escape_unprintable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match is_unprintable(c) {
+            true => shown.extend(c.escape_default()),
+            false => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// Whether a character would end a step or an alternative, begin a placeholder, or is unprintable.
@@ -256,9 +321,9 @@ mod tests {
             format!("`DROP {}`; or set `k = {}` in [sources.s]", sql_name(name), toml_text(name));
         let (reason, detail) = with_fix(super::super::reason::CAPTURE_REFUSED, name, &fix);
         let condition = super::super::condition(reason, detail, Default::default());
-        let expected = format!(
+        let expected = String::from(
             "`DROP U&\"a\\003b to do: \\0060b\\0060\"`, then <restart>; or set \
-             `k = \"a\\u003b to do: \\u0060b\\u0060\"` in [sources.s], then {RESTART_DAEMON}"
+             `k = \"a\\u003b to do: \\u0060b\\u0060\"` in [sources.s], then <reload>",
         );
         assert_eq!((split_detail(&condition).0, template(&condition)), (name, expected));
     }
@@ -277,6 +342,11 @@ mod tests {
             advice(true, "<restart>"),
             "restart the source with `tidegate restart --config '/etc/a b.toml' shop`"
         );
+        assert_eq!(
+            advice(true, ACCEPT_GAP),
+            "`tidegate restart --config '/etc/a b.toml' shop --accept-gap`"
+        );
+        assert!(advice(false, ACCEPT_GAP).starts_with("`tidegate run "));
         let resume = super::super::reason::PAUSED.advice;
         assert!(advice(true, resume).ends_with("resume --config '/etc/a b.toml' shop`"));
         assert!(advice(false, resume).ends_with("needs listen and token in [admin])"));

@@ -6,10 +6,11 @@ pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod member_report;
 pub(crate) mod offsets;
+pub(crate) mod outcomes;
 pub(crate) mod readiness;
 pub(crate) mod reason;
 pub(crate) mod reload;
-pub(crate) mod requests;
+mod remedies;
 pub(crate) mod snapshots;
 
 use self::reason::Reason;

@@ -79,6 +79,26 @@ fn init_writes_a_private_file_and_replaces_nothing() {
 }
 
 #[test]
+fn init_sets_a_new_admin_token_and_commands_find_its_file() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let [first, second] = [dir.path(), other.path()].map(|dir| {
+        let said = output(dir, "config init --kind random");
+        let file = as_json(&std::fs::read_to_string(dir.join("tidegate.toml")).unwrap());
+        let token = file["admin"]["token"].as_str().expect("a token").to_owned();
+        assert!(token.len() == 32 && !said.contains(&token), "{said}");
+        token
+    });
+    assert_ne!(first, second);
+    assert_eq!(output(dir.path(), "check --offline"), "tidegate.toml: ok\n");
+    assert!(output(dir.path(), "config show").contains("[sources.load]"));
+    output(dir.path(), "state show");
+    // Without [admin], the command ends before it connects to anything.
+    std::fs::write(dir.path().join("tidegate.toml"), "").unwrap();
+    let refusal = String::from_utf8(run(dir.path(), "status").stderr).unwrap();
+    assert!(refusal.contains("tidegate.toml has no [admin]"), "{refusal}");
+}
+
+#[test]
 fn show_prints_defaults_and_no_secret() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("f"), EVERY_TABLE).unwrap();

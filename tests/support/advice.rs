@@ -45,7 +45,7 @@ impl Advice {
     }
 
     /// Runs the steps of the first alternative, and returns the daemon that runs afterwards.
-    /// `tidegate state` and `tidegate run` stop the daemon first.
+    /// Advice that starts a daemon needs the old one stopped. Every question is answered yes.
     #[track_caller]
     pub fn follow(
         &self,
@@ -57,10 +57,14 @@ impl Advice {
         assert!(!first.steps().is_empty(), "nothing to run in: {}", self.0);
         for (step, after) in first.steps() {
             if let Some(arguments) = step.strip_prefix("tidegate ") {
-                if arguments.starts_with("run ") || arguments.starts_with("state ") {
+                let is_offline = arguments.starts_with("state ") && first.contains("`tidegate run");
+                if arguments.starts_with("run ") || is_offline {
                     daemon.take().map(Daemon::stop);
                 }
-                let command = shell(&format!("exec \"$0\" {arguments}"));
+                let asks = ["state reset", "--accept-tail", "abandon-batch"];
+                let yes = if asks.iter().any(|it| step.contains(it)) { " --yes" } else { "" };
+                assert!(yes.is_empty() || !step.contains(yes), "{step} destroys data unasked");
+                let command = shell(&format!("exec \"$0\" {arguments}{yes}"));
                 match arguments.starts_with("run ") {
                     true => daemon = Some(Daemon::spawn(command, home)),
                     false => succeed(command, step),

@@ -12,6 +12,7 @@ const MAX_RANGES = 12;
 /** For a text that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
 const TONES = { Running: "good", Degraded: "warn", Error: "bad" };
+const OUTCOMES = { lost: "bad", unmatched: "idle" };
 const STAGES = { done: "good", blocked: "warn" };
 const BREAKERS = { closed: ["good", "Closed"], half_open: ["warn", "Half open"], open: ["bad", "Open"] };
 
@@ -85,7 +86,9 @@ export function findings(status) {
     detail: error, advice: "correct the file and reload; the earlier configuration runs meanwhile",
   };
   const all = [...(error ? [refused] : []), ...findingsOf(status.sources)];
-  if (all.length === 0) return muted("None.");
+  const outcomes = status.sources.flatMap((source) =>
+    ((source.capture ?? source.routed)?.outcomes ?? []).map((it) => ({ ...it, source: source.key })));
+  if (all.length + outcomes.length === 0) return muted("None.");
   const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
   const item = (it) => html("article", { class: TONES[it.status] ?? "idle" },
     html("p", {},
@@ -94,8 +97,16 @@ export function findings(status) {
       it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
     it.detail && html("p", {}, it.detail),
     it.advice && html("p", {}, html("strong", {}, "Advice: "), it.advice));
-  const rest = all.length - MAX_FINDINGS;
-  return [all.slice(0, MAX_FINDINGS).map(item), rest > 0 && muted(`${rest} more are in /status.`)];
+  const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
+    html("p", {},
+      html("strong", {}, it.source), " ",
+      badge(OUTCOMES[it.outcome] ?? "warn", `${count(it.count)} ${it.outcome.replace("_", "-")}`), " ",
+      html("code", {}, it.reason), " ", muted(`the last ${age(it.last_at)} ago`)),
+    html("p", {}, name(it.last_cause)),
+    it.advice && html("p", {}, html("strong", {}, "Advice: "), it.advice));
+  const shown = [...all.slice(0, MAX_FINDINGS).map(item), ...outcomes.slice(0, MAX_FINDINGS).map(outcome)];
+  const rest = all.length + outcomes.length - shown.length;
+  return [shown, rest > 0 && muted(`${rest} more are in /status.`)];
 }
 
 export function summary(source) {

@@ -366,9 +366,9 @@ impl<'a> Judge<'a> {
             OnHistoryChanged::Fail => reason::HISTORY_LOST.advice,
             OnHistoryChanged::Restart => {
                 "a start copies all that is there now, behind the old copy (on_history_changed = \
-                 \"restart\"), and some of it again; after a crash, first go on where both sides \
-                 agree with `tidegate state rebuild --config <config> --source <source> --topic \
-                 <topic> --partition <partition> --accept-tail auto --yes`"
+                 \"restart\"), and some of it again; after a crash, first continue where both \
+                 sides agree with `tidegate state rebuild --config <config> --source <source> \
+                 --topic <topic> --partition <partition> --accept-tail auto`"
             }
         }
     }

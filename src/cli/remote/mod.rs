@@ -28,6 +28,7 @@ mod wait;
 use clap::Subcommand;
 
 pub(super) use self::handle::SourceHandle;
+pub(super) use self::status::printable_json;
 pub use self::target::parse_admin_address;
 use super::confirm::Declined;
 use super::exit::Exit;

@@ -15,7 +15,7 @@ use super::snapshots::Snapshots;
 use crate::config::{LagUnit, nearest};
 use crate::pg_wire::Lsn;
 use crate::status::Status;
-use crate::status::advice::is_unprintable;
+use crate::status::advice::escape_unprintable;
 use crate::status::reason::{CUT_OVER, PAUSED};
 
 /// One line of text, with its unprintable characters escaped.
@@ -25,14 +25,7 @@ pub(super) struct Text(String);
 
 impl From<String> for Text {
     fn from(text: String) -> Text {
-        if !text.contains(is_unprintable) {
-            return Text(text);
-        }
-        let show = |c: char| match is_unprintable(c) {
-            true => c.escape_default().to_string(),
-            false => c.to_string(),
-        };
-        Text(text.chars().map(show).collect())
+        Text(escape_unprintable(&text))
     }
 }
 
@@ -213,9 +206,22 @@ pub(super) struct Routed {
     pub position: Text,
     pub upstream_end: Text,
     pub pending: Pending,
+    pub outcomes: Vec<Outcome>,
     pub files: Option<Files>,
     pub snapshots: Snapshots,
     pub wal: Option<Wal>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Outcome {
+    #[serde(rename = "outcome")]
+    pub name: Text,
+    pub reason: Text,
+    pub count: u64,
+    pub last_at: Text,
+    pub last_cause: Text,
+    pub advice: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -384,6 +390,7 @@ mod tests {
 
     use super::super::fixture::{mirror, report};
     use super::*;
+    use crate::status::advice::is_unprintable;
 
     #[test]
     fn a_name_stays_text_on_one_line() {

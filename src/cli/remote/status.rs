@@ -81,11 +81,16 @@ pub(super) fn json(body: &[u8], key: Option<&str>) -> String {
     if let (Some(key), Some(Value::Array(sources))) = (key, status.get_mut("sources")) {
         sources.retain(|source| source["key"] == key);
     }
+    printable_json(&status)
+}
+
+/// JSON in which no character can command a terminal.
+pub(in crate::cli) fn printable_json(value: &Value) -> String {
     let escape = |c: char| match crate::status::advice::is_unprintable(c) {
         true => format!("\\u{:04x}", u32::from(c)),
         false => c.to_string(),
     };
-    status.to_string().chars().map(escape).collect()
+    value.to_string().chars().map(escape).collect()
 }
 
 fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {

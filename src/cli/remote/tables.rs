@@ -8,7 +8,7 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::group::Units;
 use super::lag::{Lag, Unit};
-use super::model::{Backlog, Condition, Destination, Feed, Finding, Report, Source, Text};
+use super::model::{Backlog, Condition, Destination, Feed, Finding, Outcome, Report, Source, Text};
 use crate::status::Status;
 use crate::status::advice::TO_DO;
 use crate::status::reason::STANDBY;
@@ -206,7 +206,17 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
         let seen = it.detail.strip_suffix(&format!("{TO_DO}{}", it.advice)).unwrap_or(&it.detail);
         Problem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
     };
-    parts.into_iter().map(problem).collect()
+    parts.into_iter().map(problem).chain(outcomes(report, source)).collect()
+}
+
+/// The messages that did not reach their destination as configured.
+pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<Problem> {
+    let problem = |Outcome { name, reason, count, last_at, last_cause, advice }: &Outcome| {
+        let mut title = format!("{}: {count} {} ({reason})", source.key, name.replace('_', "-"));
+        title.extend(report.age(last_at).map(|age| format!(", the last {} ago", span(age))));
+        Problem { title, seen: last_cause.to_string(), advice: advice.to_string() }
+    };
+    source.routed().into_iter().flat_map(|it| &it.outcomes).map(problem).collect()
 }
 
 /// Adds the member to a subject, if it is not the one that was asked.

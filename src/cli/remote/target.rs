@@ -19,7 +19,7 @@ const ADDRESS_FORMS: &str = "expected HOST:PORT, an http:// or https:// URL, or 
 #[derive(Debug, Args)]
 pub(super) struct TargetArgs {
     /// The daemon's configuration file, of which only the admin table is read
-    #[arg(long, value_name = "FILE", required_unless_present = "admin")]
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The admin interface, in place of --config: HOST:PORT, a URL or unix:/path
     #[arg(long, value_name = "ADDRESS", conflicts_with = "config")]

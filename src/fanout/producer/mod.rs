@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 pub use self::notices::Notice;
 use self::notices::NoticeLog;
+use self::refused::RefusedRows;
 pub use self::refused::Written;
-use self::refused::{RefusedRows, dead_letter};
 use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
@@ -35,7 +35,7 @@ use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Groups, Label};
 use super::partition::PartitionRequest;
-use super::queues::{Outside, PartitionQueues, QueueId, QueueOptions, SendBounds};
+use super::queues::{PartitionQueues, QueueId, QueueOptions, SendBounds};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use super::transform::Scratch;
 use crate::batch::TopicName;
@@ -43,6 +43,7 @@ use crate::config::{DeliveryPlan, KeyEncoding};
 use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, SendTo};
+use crate::status::outcomes::{Outcome, Outcomes};
 use crate::time::Millis;
 
 /// The accumulator and sender of one feed.
@@ -51,6 +52,7 @@ pub struct Producer {
     pub(super) plan: Arc<DeliveryPlan>,
     pub(super) table: Destinations,
     pub(crate) router: Router,
+    pub(crate) outcomes: Outcomes,
     pub(super) refused: RefusedRows,
     pub(super) groups: Groups,
     pub(super) queues: PartitionQueues,
@@ -83,6 +85,7 @@ impl Producer {
             queues: PartitionQueues::new(options),
             lookups: TopicLookups::new(plan.clone()),
             log: NoticeLog::default(),
+            outcomes: Outcomes::default(),
             refused: RefusedRows::default(),
             scratch: Scratch::default(),
             acked_messages: 0,
@@ -517,6 +520,8 @@ impl Producer {
                  expected: it lost its tail",
                 acked.partition
             );
+            let lost = expected.saturating_sub(confirmed).max(1);
+            self.outcomes.record((Outcome::Lost, "destination_lost_tail"), lost, || text.clone());
             self.log.lost_tail(now, acked.dest, record, text);
         }
         self.lookups.refresh.schedule_check(self.queues.take_jump());
@@ -562,27 +567,8 @@ impl Producer {
         reset_idle_breaker(&mut self.table, &self.queues, dest);
     }
 
-    /// Counts, drops or dead-letters the messages whose partition id proved to be out of range.
     fn settle_outside(&mut self, now: Millis) {
-        for _ in 0..self.queues.take_kept_outside() {
-            self.router.reject(Reason::PartitionIdOutOfRange);
-        }
-        let policy = disposition(&self.plan.routing.admission, Reason::PartitionIdOutOfRange);
-        let rows = self.refused.take_outside(&self.table, self.queues.batches());
-        for text in self.refused.report_outside(&mut self.table, &rows, policy) {
-            self.tell(text);
-        }
-        for outside in self.queues.take_outside() {
-            let to = self.router.dead_letter().filter(|_| policy == Disposition::DeadLetter);
-            let Outside { dest, message, .. } = &outside;
-            self.router.reject(Reason::PartitionIdOutOfRange);
-            let topic = &self.table.at(*dest).topic;
-            let instead = to.map(|to| (to, dead_letter(message, topic, &rows)));
-            self.queues.settle_outside(now, &self.table, &outside, instead);
-            if let Some(to) = to.filter(|to| self.table.at(*to).facts.is_none()) {
-                self.lookups.request(to);
-            }
-        }
+        refused::settle_outside(self, now);
     }
 
     /// Adopts new partition counts between two batches, so that no batch is placed by two counts.

@@ -4,11 +4,19 @@ use std::hash::BuildHasher;
 
 use hashbrown::{HashMap, HashSet};
 
+use super::Producer;
 use crate::batch::TopicName;
-use crate::fanout::admission::{Disposition, Reason, dead_letter_headers, truncated_header};
+use crate::config::DeliveryPlan;
+use crate::fanout::admission::{
+    Disposition, Reason, dead_letter_headers, disposition, truncated_header,
+};
+use crate::fanout::dead_letter::write_source;
 use crate::fanout::destinations::{DestId, Destination, Destinations};
+use crate::fanout::queues::Outside;
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
+use crate::status::outcomes::Outcome;
+use crate::time::Millis;
 
 /// The result of adding a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +65,8 @@ pub(in crate::fanout) struct Unverified {
     pub batch: u64,
     pub id: u128,
     pub description: Description,
+    /// The headers of [`crate::fanout::dead_letter::write_origin`].
+    pub origin: Vec<u8>,
 }
 
 /// What the producer remembers in order to name refused rows.
@@ -130,8 +140,40 @@ pub(in crate::fanout) fn remark(reason: &str, row: &Description, is_dropped: boo
     format!("{reason}: {row} {fate}; further such rows are only counted")
 }
 
+/// Counts, drops or dead-letters the messages whose partition id proved to be out of range.
+pub(super) fn settle_outside(producer: &mut Producer, now: Millis) {
+    let Producer { plan, table, router, refused, queues, lookups, log, outcomes, .. } = producer;
+    let reason = Reason::PartitionIdOutOfRange;
+    for _ in 0..queues.take_kept_outside() {
+        router.reject(reason);
+    }
+    let policy = disposition(&plan.routing.admission, reason);
+    let rows = refused.take_outside(table, queues.batches());
+    for text in refused.report_outside(table, &rows, policy) {
+        log.remark_once(text);
+    }
+    for outside in queues.take_outside() {
+        let to = router.dead_letter().filter(|_| policy == Disposition::DeadLetter);
+        let Outside { dest, message, .. } = &outside;
+        router.reject(reason);
+        let topic = &table.at(*dest).topic;
+        let outcome = if to.is_some() { Outcome::DeadLettered } else { Outcome::Dropped };
+        outcomes.record((outcome, reason.as_str()), 1, || {
+            let is_it = |row: &&Unverified| message.messages().any(|it| it.id() == row.id);
+            let row = rows.iter().find(is_it).map(|row| row.description.to_string());
+            format!("{}, for {topic}", row.as_deref().unwrap_or("a message"))
+        });
+        let instead = to.map(|to| (to, dead_letter(plan, message, topic, &rows)));
+        queues.settle_outside(now, table, &outside, instead);
+        if let Some(to) = to.filter(|to| table.at(*to).facts.is_none()) {
+            lookups.request(to);
+        }
+    }
+}
+
 /// Copies a message whose partition `topic` lacks, and adds the headers of a dead letter.
-pub(super) fn dead_letter(
+fn dead_letter(
+    plan: &DeliveryPlan,
     message: &BatchBuilder,
     topic: &TopicName,
     described: &[Unverified],
@@ -143,7 +185,9 @@ pub(super) fn dead_letter(
         dead_letter_headers(&mut headers, Reason::PartitionIdOutOfRange, stream, topic);
         if let Some(row) = described.iter().find(|row| row.id == message.id()) {
             row.description.write_headers(&mut headers);
+            headers.extend_from_slice(&row.origin);
         }
+        write_source(&mut headers, plan, Reason::PartitionIdOutOfRange);
         // A message that fitted a batch before is small enough.
         let _ = copy.add(
             message.id(),

@@ -19,6 +19,7 @@ use hashbrown::HashMap;
 use self::object::{Object, ObjectBuffers};
 pub(crate) use self::prepared::Prepared;
 use self::scan::{Nesting, ScanError, Scanner, type_of};
+use super::dead_letter::Origin;
 use super::naming::shortened;
 use super::route::BoundRoute;
 use crate::batch::TopicName;
@@ -95,7 +96,12 @@ impl Transforms {
         mut bind: impl FnMut(Option<&TopicName>) -> BoundRoute,
     ) -> Transforms {
         let mapping = plan.route().into_iter().flat_map(|route| &route.mapping);
-        let mapped = mapping.map(|(value, to)| (value.as_bytes().into(), bind(Some(to)))).collect();
+        let mapped = mapping.map(|(value, to)| {
+            let mut route = bind(Some(to));
+            route.origin = Some(Arc::new(Origin::Mapping(value.clone())));
+            (value.as_bytes().into(), route)
+        });
+        let mapped = mapped.collect();
         let unmapped = plan.routing.default.is_some().then(|| bind(None));
         Transforms { plan, mapped, unmapped }
     }
@@ -170,6 +176,17 @@ impl Transforms {
             Some(route) => (Some(route), Outcome::Mapped(value)),
             None => (self.unmapped.as_ref(), Outcome::Unmapped(value)),
         }
+    }
+}
+
+/// The value at `path`, as the route transform looks it up in its mapping.
+pub(super) fn route_value(path: &[String], payload: &[u8]) -> Option<String> {
+    let mut scanner = Scanner::default();
+    let value = scanner.find(payload, path, Nesting::Limited).ok()??;
+    match type_of(value) {
+        JsonType::String => scanner.with_string(value, str::to_owned),
+        JsonType::Number | JsonType::Boolean => Some(String::from_utf8_lossy(value).into_owned()),
+        JsonType::Null | JsonType::Array | JsonType::Object => None,
     }
 }
 

@@ -375,7 +375,8 @@ fn refused(refusal: &Refusal, is_lines: bool) -> HttpReply {
     };
     let Some(reason) = refusal.reason else {
         let text = "it is not JSON, lacks the routing field, or has a value that is not mapped";
-        return HttpReply::Refused(format!("{subject} has no destination: {text}"));
+        let field = refusal.field.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+        return HttpReply::Refused(format!("{subject} has no destination: {text}{field}"));
     };
     let why = match reason {
         Reason::Cap => "the source has reached max_destinations",
@@ -386,7 +387,9 @@ fn refused(refusal: &Refusal, is_lines: bool) -> HttpReply {
         Reason::PartitionIdOutOfRange => "its topic has no such partition",
         Reason::TooLarge => "the message is too large for Iggy",
     };
-    let text = format!("the destination of {subject} is not admitted: {why} ({})", reason.as_str());
+    let field = refusal.field.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
+    let code = reason.as_str();
+    let text = format!("the destination of {subject} is not admitted: {why} ({code}){field}");
     match reason {
         Reason::Cap | Reason::CircuitOpen => HttpReply::Unavailable(text),
         _ => HttpReply::Refused(text),

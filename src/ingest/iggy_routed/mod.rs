@@ -21,10 +21,11 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use self::advice::describe_hole;
 use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
 use self::position::{Cursor, FORMAT, Position};
-use self::upstream::{Effect, Page, Step, Upstream, describe_hole};
+use self::upstream::{Effect, Page, Step, Upstream};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,

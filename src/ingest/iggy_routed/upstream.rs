@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::advice::{BAD_RECORD, HISTORY_LOST, MISSING_UPSTREAM, UPSTREAM_BEHIND, refusal};
+use super::advice::{describe_hole, refusal, report};
 use super::follow::{Follow, Progress};
 use super::io::{LinkAnswer, LinkRequest};
 use super::partition::{Outcome, Partition};
@@ -194,7 +194,8 @@ impl Upstream {
             let mut partitions = topic.partitions.iter().enumerate();
             let (id, since) = partitions.find_map(|(id, it)| Some((id, it.short_since?)))?;
             let is_recent = now.since(since) < self.plan.reset_grace;
-            let reason = if is_recent { reason::WAITING_UPSTREAM } else { UPSTREAM_BEHIND };
+            let reason =
+                if is_recent { reason::WAITING_UPSTREAM } else { reason::ROUTED_UPSTREAM_BEHIND };
             let name = self.name(index);
             Some((reason, format!("{name} partition {id} does not return the position's offset")))
         })
@@ -252,7 +253,10 @@ impl Upstream {
                 let cursor = position.cursor(self.place(topic), id);
                 if !self.partition(topic, id).handle_too_large(cursor, size.into()) {
                     let why = format!("a message of {size} bytes exceeds every frame");
-                    return Err(SourceError::BadMessage(BAD_RECORD, self.about(topic, id, &why)));
+                    return Err(SourceError::BadMessage(
+                        reason::ROUTED_BAD_RECORD,
+                        self.about(topic, id, &why),
+                    ));
                 }
             }
             (Step::Poll(topic, id), LinkAnswer::Refused(error)) if error.is_not_found() => {
@@ -369,7 +373,7 @@ impl Upstream {
         let absence = match info {
             None if self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
                 let detail = format!("upstream topic {name} does not exist");
-                return Err(SourceError::BadMessage(MISSING_UPSTREAM, detail));
+                return Err(SourceError::BadMessage(reason::ROUTED_MISSING_UPSTREAM, detail));
             }
             None => Some("does not exist"),
             Some(info) if info.partitions.is_empty() => Some("has no partition"),
@@ -405,7 +409,11 @@ impl Upstream {
         }
         let (topic, count) = (&mut self.topics[index], info.partitions.len());
         if count < topic.partitions.len() {
-            report(cx, format!("{name} has {count} partitions left; unread messages are lost"));
+            report(
+                cx,
+                ("partition_removed", 1),
+                format!("{name} has {count} partitions left; unread messages are lost"),
+            );
         }
         let due = (cx.now.mono, 0);
         topic.partitions.resize_with(count, || Partition::due_at(due));
@@ -433,7 +441,7 @@ impl Upstream {
             Err(_) if self.partition(topic, id).narrow(cursor) => return Ok(Effect::None),
             Err(error) => {
                 let detail = self.about(topic, id, &error.to_string());
-                return Err(SourceError::BadMessage(BAD_RECORD, detail));
+                return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
             }
         };
         self.polls += 1;
@@ -487,7 +495,7 @@ impl Upstream {
             Outcome::Vanished(end) => {
                 let why =
                     format!("the log ends at {end}, but has no message from offset {next} on");
-                report(cx, self.about(topic, id, &why));
+                report(cx, (reason::OFFSET_EXPIRED.code, 1), self.about(topic, id, &why));
                 return Ok(None);
             }
             Outcome::Wrong(why) => {
@@ -503,7 +511,7 @@ impl Upstream {
             }
             Outcome::Lost(why) => why,
         };
-        self.allow_restart(cx, HISTORY_LOST, self.about(topic, id, &lost))?;
+        self.allow_restart(cx, reason::ROUTED_HISTORY_LOST, self.about(topic, id, &lost))?;
         *self.partition(topic, id) = Partition::due_at((cx.now.mono, self.polls));
         Ok(Some(Cursor::default()))
     }
@@ -531,7 +539,12 @@ impl Upstream {
                 Cursor { next: at.max(earliest), basis: Basis::Configured }
             }
         };
-        report(cx, format!("offset_expired: {detail}; the copy continues at {}", cursor.next));
+        let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
+        report(
+            cx,
+            lost,
+            format!("offset_expired: {detail}; the copy continues at {}", cursor.next),
+        );
         Ok(cursor)
     }
 
@@ -545,7 +558,11 @@ impl Upstream {
         if self.plan.on_history_changed == OnHistoryChanged::Fail {
             return Err(SourceError::BadMessage(reason, detail));
         }
-        report(cx, format!("{}: {detail}; the copy restarts at the first message", reason.code));
+        report(
+            cx,
+            (reason.code, 1),
+            format!("{}: {detail}; the copy restarts at the first message", reason.code),
+        );
         cx.request(Action::NewEpoch);
         Ok(())
     }
@@ -580,14 +597,4 @@ impl Upstream {
     fn about(&self, topic: usize, id: u32, what: &str) -> String {
         format!("{} partition {id}: {what}", self.name(topic))
     }
-}
-
-pub(super) fn describe_hole(from: u64, to: u64) -> String {
-    format!("the server has no messages at offsets {from} to {}, as after a crash", to - 1)
-}
-
-/// Logs and counts a loss that does not stop the source.
-fn report(cx: &mut SourceCtx<'_>, text: String) {
-    cx.warn(text.clone());
-    cx.request(Action::CountError(text));
 }

@@ -16,6 +16,7 @@ use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::{BatchId, Polled, SourceError};
+use crate::status::outcomes::Outcome;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
@@ -137,6 +138,12 @@ impl Inbox {
                 seen
             }
         };
+        match publish.defect.as_deref() {
+            None => cx.record((Outcome::Dropped, "empty_payload"), 1, &skipped),
+            Some(Defect::Malformed(_)) => cx.record((Outcome::Dropped, "malformed"), 1, &skipped),
+            // Admission has counted it.
+            Some(Defect::TooLarge(_)) => {}
+        }
         self.skipped += 1;
         if self.skipped <= 16 || self.skipped.is_power_of_two() {
             cx.warn(format!("{skipped} (message {} skipped since the start)", self.skipped));

@@ -280,7 +280,7 @@ impl Catalog {
             let found = format!("publication {publication:?} no longer has {}", names(lacking));
             let fix = format!(
                 "{fix}; or, if that is intended, record it with \
-                 `tidegate run --config <config> --accept-gap=<source>`"
+                 <restart --accept-gap>"
             );
             Finding::new(Level::Wait, "table_unpublished", found, "", fix)
         })

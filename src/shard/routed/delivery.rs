@@ -96,6 +96,7 @@ impl Delivery {
             self.barrier.record_failure();
             self.state.counters.errors += 1;
         }
+        self.producer.outcomes.set_time(ctx.now.wall);
         let before = self.producer.acked_so_far();
         self.producer.answer(ctx.now.mono, token, reply.map_err(sender::send_failure), ctx.rng);
         let (messages, bytes) = self.producer.acked_so_far();

@@ -216,7 +216,9 @@ impl RoutedFeed {
     fn refusal(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
         match (ctx.draining, self.has_stopped()) {
             (true, _) => Some("the daemon is stopping"),
-            (_, true) => Some("the source has stopped: mend what its status names first"),
+            (_, true) => {
+                Some("the source has stopped: first remove the cause that its status names")
+            }
             _ => None,
         }
     }
@@ -284,6 +286,7 @@ impl RoutedFeed {
             counters: state.counters,
             stages: self.runner.stages.clone(),
             outlet: producer.counters(),
+            outcomes: producer.outcomes.clone(),
             destinations: producer.destinations(),
             last_error: last_error.into(),
             failures: barrier.failures(),

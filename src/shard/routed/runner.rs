@@ -15,6 +15,7 @@ use crate::shard::admin_command::{Abandon, Answer, Refused};
 use crate::shard::event::{Command, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
+use crate::status::outcomes::Outcome;
 use crate::status::reason::{self, Reason};
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, condition};
@@ -90,6 +91,7 @@ impl Runner {
         ctx: &mut Ctx<'_>,
         call: impl FnOnce(&mut dyn Source, &mut SourceCtx<'_>) -> T,
     ) -> T {
+        self.delivery.producer.outcomes.set_time(ctx.now.wall);
         let yield_at = self.checked_at + STEP_BYTES;
         let mut cx = SourceCtx {
             now: ctx.now,
@@ -356,6 +358,8 @@ impl Runner {
             Action::Abandoned(outcome) => match (self.abandoning.take(), outcome) {
                 (Some(command), Ok(text)) => {
                     delivery.state.last_abandon_at = ctx.now.wall.0;
+                    let outcomes = &mut delivery.producer.outcomes;
+                    outcomes.record((Outcome::Lost, "abandoned"), 1, || text.clone());
                     self.answers.push((command, delivery.save_now(ctx), text));
                 }
                 (Some(command), Err(why)) => answer(ctx, command, Err(Refused::Conflict(why))),

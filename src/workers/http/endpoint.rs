@@ -13,13 +13,13 @@ use super::connection::{Connection, Phase};
 use super::exchange::{Exchange, Pending, PortCell};
 use super::reply::{self, Rejection, Response};
 use super::signature::Verifier;
+use crate::admin::requests::StatusCounts;
 use crate::config::AdminToken;
 use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::http::Submission;
 use crate::shard::driver::clock::wall;
-use crate::status::requests::StatusCounts;
 
 /// Iggy's kind of a user header that holds bytes.
 const KIND_RAW: u8 = 1;

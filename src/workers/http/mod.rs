@@ -33,13 +33,13 @@ use self::exchange::PortCell;
 use self::paths::Paths;
 use self::server::{Message, Server};
 use super::Port;
+use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::config::http::HttpPlan;
 use crate::config::http::listener::{Address, ListenerPlan};
 use crate::config::{Config, RoutedPlan};
 use crate::ingest::worker_io::WorkerRequest;
 use crate::shard::mailbox::WorkerHandle;
-use crate::status::requests::RequestCounts;
 
 /// Connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 1024;

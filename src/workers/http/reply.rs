@@ -51,6 +51,20 @@ impl Rejection {
         response
     }
 
+    /// The reason under which status counts it.
+    pub fn reason(&self) -> &'static str {
+        match self.status().0.as_u16() {
+            401 => "http_401",
+            405 => "http_405",
+            408 => "http_408",
+            413 => "http_413",
+            415 => "http_415",
+            422 => "http_422",
+            503 => "http_503",
+            _ => "http_400",
+        }
+    }
+
     fn status(&self) -> (StatusCode, Option<(HeaderName, &'static str)>) {
         let unauthorized = |scheme| (StatusCode::UNAUTHORIZED, Some((WWW_AUTHENTICATE, scheme)));
         match self {

@@ -31,6 +31,7 @@ use super::reply::{Rejection, Response};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::http::listener::ListenerPlan;
 use crate::ingest::http::{HttpReply, ListenerUpdate};
+use crate::shard::driver::clock::wall;
 
 /// Connections beyond `max_connections` that are kept until they have been answered 503.
 const MAX_SURPLUS_CONNECTIONS: usize = 64;
@@ -192,6 +193,7 @@ impl Server {
         let mut unread = Some(body).filter(|body| !body.is_end_stream());
         let is_probe =
             matches!(head.method, Method::GET | Method::HEAD) && head.uri.path() == "/health";
+        let sends = !head.method.is_safe();
         let health = is_probe.then(|| self.paths.borrow().health()).flatten();
         let found = self.paths.borrow().find(head.uri.path());
         let endpoint = found.as_ref().ok().filter(|_| health.is_none()).cloned();
@@ -203,6 +205,9 @@ impl Server {
                 endpoint.deliver(head, peer.address, &mut unread, connection, &self.pending).await
             }
         };
+        if let Some(rejection) = outcome.as_ref().err().filter(|_| sends) {
+            self.record(endpoint.as_deref(), rejection, peer.address);
+        }
         let mut response = outcome.unwrap_or_else(Rejection::into_response);
         if unread.is_some() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -212,6 +217,18 @@ impl Server {
         }
         connection.enter(Phase::Replying);
         Ok(response)
+    }
+
+    /// Makes a refusal visible. The path is left out, because it may be a secret.
+    #[cold]
+    fn record(&self, endpoint: Option<&Endpoint>, rejection: &Rejection, peer: IpAddr) {
+        let (address, peer) = (&self.plan.address, peer.to_canonical());
+        match endpoint {
+            Some(endpoint) => endpoint.counts.refuse(wall(), rejection.reason(), || {
+                format!("a request from {peer}: {rejection}")
+            }),
+            None => tracing::warn!(%address, %peer, "a webhook was refused: {rejection}"),
+        }
     }
 }
 

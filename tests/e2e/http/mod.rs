@@ -1,8 +1,10 @@
 //! `kind = "http"` with the real binary: a daemon, a broker, and a sender that writes raw HTTP.
 
+mod dead_letters;
 mod delivery;
 mod endpoints;
 mod limits;
+mod outcomes;
 mod requests;
 mod routing;
 mod runtime_api;

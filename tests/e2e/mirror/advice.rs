@@ -89,12 +89,12 @@ fn cause(
         "destination purged and written" => {
             rig.pair.down.purge(&rig.topic);
             write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..1);
-            ("diverged", "acked messages are gone", 21)
+            ("diverged", "has lost acked messages", 21)
         }
         "destination cut and written" => {
             brokers.down.built_in(case)?.lose_tail(stream, topic, 0, 10).expect("a partition");
             write(&*rig.pair.down, &rig.topic, &Workload::new(99), 0, 0..1);
-            ("diverged", "acked messages are gone", 21)
+            ("diverged", "has lost acked messages", 21)
         }
         "destination deleted" => {
             rig.pair.down.delete_topic(&rig.topic);

@@ -168,7 +168,7 @@ fn accept_gap_applies_to_the_sources_that_it_names() {
     let mut daemon = Daemon::start_as(&stage.home, &["--accept-gap", "other"], &[]);
     stage.reason(&mut daemon, "slot_missing");
     assert!(
-        daemon.says("--accept-gap=shop").contains(&*stage.home.config_file().to_string_lossy())
+        daemon.says("shop --accept-gap").contains(&*stage.home.config_file().to_string_lossy())
     );
     let file = stage.home.config_file().display().to_string();
     let (code, _, error) = stage.home.run(&["run", "--config", &file, "--accept-gap=shop,shpo"]);

@@ -1,5 +1,6 @@
 //! Polling end to end: a real Postgres, the real binary and a destination cluster.
 
+mod advice;
 mod application;
 mod bench;
 mod check;

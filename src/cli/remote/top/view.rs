@@ -96,6 +96,11 @@ fn problems(screen: &Screen) -> Vec<Line<'static>> {
         lines.push(Line::styled(problem.title.clone(), Style::new().bold().yellow()));
         lines.extend(problem.details().map(Line::from));
     }
+    let is_other = |it: &&Source| screen.source().is_none_or(|selected| selected.key != it.key);
+    for source in screen.report.sources.iter().filter(is_other) {
+        let outcomes = tables::outcomes(&screen.report, source).into_iter();
+        lines.extend(outcomes.map(|it| Line::styled(it.title, Style::new().yellow())));
+    }
     lines
 }
 

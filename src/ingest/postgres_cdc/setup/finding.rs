@@ -130,16 +130,16 @@ impl Finding {
             (_, "42710") => (
                 Level::Wait,
                 "made_meanwhile",
-                "nothing, set-up begins again and looks at what is there now",
+                "no action is needed: the daemon repeats the set-up",
             ),
             (_, "55006") => (Level::Wait, "slot_active", "stop the other client of the slot"),
             ("57" | "08" | "53" | "40", _) => {
-                (Level::Wait, "server_unavailable", "nothing, it is tried again")
+                (Level::Wait, "server_unavailable", "no action is needed: the daemon retries")
             }
             ("42" | "0A" | "22" | "28" | "3D", _) => {
-                (Level::Refusal, "query_refused", "see the server's words")
+                (Level::Refusal, "query_refused", "correct the cause of the server's error")
             }
-            _ => (Level::Wait, "query_failed", "see the server's words; it is tried again"),
+            _ => (Level::Wait, "query_failed", "check the server's error; the daemon retries"),
         };
         Finding::new(level, code, format!("{doing}: {error}"), "", fix)
     }

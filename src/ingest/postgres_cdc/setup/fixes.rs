@@ -5,25 +5,24 @@ use crate::pg_wire::Lsn;
 use crate::status::advice::{sql_name, toml_text};
 
 /// Continues after missing changes.
-pub const ACCEPT: &str = "go on with `tidegate run --config <config> --accept-gap=<source>`, which \
-                          records what is missing";
+pub const ACCEPT: &str = "continue with <restart --accept-gap>, which records what is missing";
 
 /// Discards the saved position.
 pub const RESET: &str = "forget the position with `tidegate state reset --config <config> --source \
-                         <source> --yes`, then `tidegate run --config <config>`";
+                         <source>`<start>";
 
 /// Passes a transaction that cannot be read, if nothing says which one it is.
-pub const SKIP: &str = "no change of row or publication reaches what is in the log: skip to its \
+pub const SKIP: &str = "changing the row or the publication does not change the WAL: skip to its \
     end with `SELECT pg_replication_slot_advance('<slot>', pg_current_wal_lsn())` (on a standby \
     with pg_last_wal_replay_lsn(); the LSN of the transaction's commit skips less), copy the \
-    skipped rows by hand, and go on with `tidegate run --config <config> --accept-gap=<source>`";
+    skipped rows by hand, and continue with <restart --accept-gap>";
 
 /// Passes one transaction. `end` is an SQL expression for a position just behind its commit.
 pub fn skip_to(end: &str) -> String {
     format!(
-        "no change of row or publication reaches what is in the log: skip that transaction with \
-         `SELECT pg_replication_slot_advance('<slot>', {end})`, copy its rows by hand, and go on \
-         with `tidegate run --config <config> --accept-gap=<source>`"
+        "changing the row or the publication does not change the WAL: skip that transaction with \
+         `SELECT pg_replication_slot_advance('<slot>', {end})`, copy its rows by hand, and \
+         continue with <restart --accept-gap>"
     )
 }
 
@@ -38,9 +37,8 @@ pub fn end_of_transaction(lsn: Lsn) -> String {
 }
 
 /// Replaces the slot.
-pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')` and go \
-                            on with `tidegate run --config <config> --accept-gap=<source>`, which \
-                            records what is missing";
+pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')` and \
+                            continue with <restart --accept-gap>, which records what is missing";
 
 /// Keeps the catalog rows that a standby's slot needs on the primary.
 pub const FEEDBACK: &str = "on the standby, `ALTER SYSTEM SET hot_standby_feedback = on` and \

@@ -149,7 +149,7 @@ pub fn imported_slot_missing(options: &SetupOptions) -> Finding {
         format!("there is no slot {:?}", options.slot),
         "the slot of the connector in import_state: a new one lacks the changes since it stopped",
         "correct the name of the slot or of the server; or start without those changes, with \
-         `tidegate run --config <config> --accept-gap=<source>`",
+         <restart --accept-gap>",
     );
     match options.accept_gap {
         true => Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding },

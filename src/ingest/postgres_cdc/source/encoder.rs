@@ -26,6 +26,7 @@ use crate::ingest::postgres_cdc::{
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::statefile::guarded::GuardedTable;
+use crate::status::outcomes::Outcome;
 use crate::status::reason;
 
 /// Cached routes (I5). Beyond this number the cache is emptied.
@@ -370,6 +371,11 @@ impl RowEncoder {
         let why = declined
             .map_err(|error| SourceError::BadMessage(reason::PAYLOAD_COLUMN, error.to_string()))?;
         self.without_payload += 1;
+        // An outbox deletes its rows, and that is no event.
+        if why != NoPayload::NoRow {
+            let cause = || format!("{} has no message, since {why}", describe(row));
+            batch.producer().outcomes.record((Outcome::Dropped, "without_payload"), 1, cause);
+        }
         if self.warned.insert((why, row.op)) {
             batch.producer().tell(format!(
                 "without_payload: {} has no message, since {why}; further ones are only counted",

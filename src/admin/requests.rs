@@ -2,8 +2,11 @@
 //! thread reads them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::status::outcomes::{Outcome, Outcomes};
+use crate::time::UnixMicros;
 
 /// Every status that a source answers with.
 const STATUSES: [u16; 9] = [200, 400, 401, 405, 408, 413, 415, 422, 503];
@@ -13,12 +16,23 @@ pub(crate) type RequestCounts = BTreeMap<Arc<str>, Arc<StatusCounts>>;
 
 /// The replies of one source.
 #[derive(Debug, Default)]
-pub(crate) struct StatusCounts([AtomicU64; STATUSES.len()]);
+pub(crate) struct StatusCounts([AtomicU64; STATUSES.len()], Mutex<Outcomes>);
 
 impl StatusCounts {
     pub fn add(&self, status: u16) {
         let index = STATUSES.iter().position(|known| *known == status);
         self.0[index.expect("a status of the list")].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records why a request was not answered 200.
+    pub fn refuse(&self, now: UnixMicros, reason: &'static str, cause: impl FnOnce() -> String) {
+        let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        refusals.set_time(now);
+        refusals.record((Outcome::Refused, reason), 1, cause);
+    }
+
+    pub fn refusals(&self) -> Outcomes {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Each status with its count.

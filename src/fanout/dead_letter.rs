@@ -1,0 +1,253 @@
+//! The headers by which a dead letter can be routed again, and that routing.
+//!
+//! A letter holds its payload after the transforms, which may have removed the values that routed
+//! it. So its headers keep those values, and say which settings read them. A replay uses them while
+//! the settings are the same, and otherwise reads the payload. It applies no field transform.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::admission::{Reason, judge};
+use super::partition::{self, PartitionRequest};
+use super::route::{BoundRoute, Columns};
+use super::transform::route_value;
+use crate::batch::TopicName;
+use crate::config::{
+    DeliveryPlan, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan, TableName,
+    Transform,
+};
+use crate::iggy_wire::build::{UserHeader, encode_header, user_headers};
+
+/// The first header that a dead letter adds to those of its message.
+const REASON: &str = "tidegate_reason";
+const SOURCE: &str = "tidegate_source";
+const TABLE: &str = "tidegate_table";
+const MATCH: &str = "tidegate_match";
+const PARTITION: &str = "tidegate_partition";
+const ROUTED_BY: &str = "tidegate_routed_by";
+const KEYED_BY: &str = "tidegate_keyed_by";
+const CAP: &str = "tidegate_max_destinations";
+/// Why a letter stays, apart from a [`Reason`].
+const NO_DESTINATION: &str = "no_destination";
+
+/// Appends the headers that are the same for all letters of a source with this reason.
+pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: Reason) {
+    encode_header(out, SOURCE, &plan.key);
+    encode_header(out, ROUTED_BY, &routed_by(plan));
+    encode_header(out, KEYED_BY, &keyed_by(&plan.routing));
+    if reason == Reason::Cap {
+        encode_header(out, CAP, &plan.routing.admission.max_destinations.to_string());
+    }
+}
+
+/// Appends the values that routed one message, apart from its stream and topic.
+pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Columns) {
+    match route.origin.as_deref() {
+        Some(Origin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
+        Some(Origin::Mapping(value)) => encode_header(out, MATCH, value),
+        None => false,
+    };
+    let partition = match route.wish(row) {
+        PartitionRequest::Balanced => "any".to_owned(),
+        PartitionRequest::Hash(hash) => format!("hash {hash}"),
+        PartitionRequest::Id(id) => format!("id {id}"),
+    };
+    encode_header(out, PARTITION, &partition);
+}
+
+/// What a route was bound for.
+#[derive(Debug)]
+pub(super) enum Origin {
+    Table(TableName),
+    /// This value in the mapping of the route transform.
+    Mapping(String),
+}
+
+impl Origin {
+    pub fn of_table(schema: &str, name: &str) -> Option<Arc<Origin>> {
+        let table = TableName { schema: schema.to_owned(), name: name.to_owned() };
+        (!name.is_empty()).then(|| Arc::new(Origin::Table(table)))
+    }
+}
+
+/// The settings that read a message's destination.
+fn routed_by(plan: &DeliveryPlan) -> String {
+    let RoutingPlan { stream_column, topic_column, .. } = &plan.routing;
+    let field = plan.route().map(|route| route.path.join("."));
+    settings([
+        ("topic_field", &field),
+        ("stream_column", stream_column),
+        ("topic_column", topic_column),
+    ])
+}
+
+/// The settings that read a message's partition key.
+fn keyed_by(routing: &RoutingPlan) -> String {
+    let column = &routing.partition_key_column;
+    let encoding = column.as_ref().map(|_| format!("{:?}", routing.partition_key_encoding));
+    let by = (routing.partition_by == PartitionBy::Identity).then(|| "identity".to_owned());
+    settings([("column", column), ("encoding", &encoding), ("partition_by", &by)])
+}
+
+/// At most the length of a header's value.
+fn settings(all: [(&str, &Option<String>); 3]) -> String {
+    let set = all.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));
+    let text = set.collect::<Vec<_>>().join(" ");
+    text[..text.floor_char_boundary(255)].to_owned()
+}
+
+/// A message of a dead-letter topic.
+pub(crate) struct Letter<'a> {
+    pub payload: &'a [u8],
+    /// The encoded headers that the message had before it became a dead letter.
+    pub own_headers: &'a [u8],
+    added: Vec<UserHeader<'a>>,
+}
+
+impl<'a> Letter<'a> {
+    /// Accepts any bytes. A message that was a dead letter before keeps those earlier headers.
+    pub fn parse(payload: &'a [u8], headers: &'a [u8]) -> Letter<'a> {
+        let mut all: Vec<_> = user_headers(headers).collect();
+        let first = all.iter().rposition(|it| it.key == REASON.as_bytes()).unwrap_or(all.len());
+        let added = all.split_off(first);
+        let own_headers = &headers[..added.first().map_or(headers.len(), |it| it.start)];
+        Letter { payload, own_headers, added }
+    }
+
+    /// One of the headers that were added.
+    pub fn header(&self, key: &str) -> Option<&'a str> {
+        str::from_utf8(self.added.iter().find(|it| it.key == key.as_bytes())?.value).ok()
+    }
+
+    pub fn reason(&self) -> Option<&'a str> {
+        self.header(REASON)
+    }
+
+    /// `None` in a letter of a release that did not record it.
+    pub fn source(&self) -> Option<&'a str> {
+        self.header(SOURCE)
+    }
+
+    /// Where the message was meant to go.
+    pub fn meant(&self) -> Option<TopicName> {
+        Some(TopicName::new(self.header("tidegate_stream")?, self.header("tidegate_topic")?))
+    }
+
+    /// Whether it exceeded a `max_destinations` that has not been raised since.
+    pub fn exceeds_cap(&self, plan: &DeliveryPlan) -> bool {
+        let cap = self.header(CAP).and_then(|it| it.parse::<u32>().ok());
+        cap.is_some_and(|cap| cap >= plan.routing.admission.max_destinations)
+    }
+
+    /// Its destination and partition under `plan`, or the reason why it has none.
+    pub fn route(&self, plan: &DeliveryPlan) -> Result<(TopicName, PartitionRequest), &'a str> {
+        let reason = self.reason().ok_or("not_a_dead_letter")?;
+        // A letter with any other reason may lack its payload, or a transform.
+        if !Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason) {
+            return Err(reason);
+        }
+        let to = match plan.route() {
+            Some(route) => self.by_transform(plan, route),
+            None => self.by_table(plan),
+        };
+        let to = to.ok_or(NO_DESTINATION)?;
+        let admission = &plan.routing.admission;
+        judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).map_err(Reason::as_str)?;
+        // The header has only a valid part of an invalid name.
+        let is_invalid =
+            reason == Reason::InvalidName.as_str() && self.meant().as_ref() == Some(&to);
+        if is_invalid || admission.dead_letter.as_ref() == Some(&to) {
+            return Err(reason);
+        }
+        let is_outside = reason == Reason::PartitionIdOutOfRange.as_str();
+        match self.partition(&plan.routing) {
+            Some(request) => Ok((to, request)),
+            None if is_outside => Err(reason),
+            None => Ok((to, PartitionRequest::Balanced)),
+        }
+    }
+
+    fn by_transform(&self, plan: &DeliveryPlan, route: &RouteTransform) -> Option<TopicName> {
+        let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
+        let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
+        let edits = plan.transforms.iter().any(|it| !matches!(it, Transform::Route(_)));
+        // A field transform may have changed or removed the value, after the route had read it.
+        if recorded.is_none() && is_same && edits {
+            return self.meant();
+        }
+        match recorded.or_else(|| route_value(&route.path, self.payload)) {
+            Some(value) => route.mapping.get(&value).or(route.default.as_ref()).cloned(),
+            None if edits && self.source().is_none() => self.meant(),
+            None if edits => None,
+            None => default(&plan.routing),
+        }
+    }
+
+    fn by_table(&self, plan: &DeliveryPlan) -> Option<TopicName> {
+        let (routing, table) = (&plan.routing, self.table());
+        let own = routing.by_table.iter().find(|(it, _)| Some(it) == table.as_ref());
+        if let Some(to) = own.map(|(_, to)| to).or(routing.bound.as_ref()) {
+            return Some(to.clone());
+        }
+        if table.is_none() {
+            return self.meant();
+        }
+        if routing.topic_column.is_none() && routing.stream_column.is_none() {
+            return default(routing);
+        }
+        let (default, is_same) =
+            (routing.default.as_ref()?, self.header(ROUTED_BY) == Some(&*routed_by(plan)));
+        let part = |column: &Option<String>, header, default: &str| match column {
+            None => Some(default.to_owned()),
+            Some(_) if is_same => Some(self.header(header).unwrap_or_default().to_owned()),
+            Some(column) => Some(self.column(column)?.unwrap_or_else(|| default.to_owned())),
+        };
+        let stream = part(&routing.stream_column, "tidegate_stream", &default.stream)?;
+        let topic = part(&routing.topic_column, "tidegate_topic", &default.topic)?;
+        Some(TopicName::new(&stream, &topic))
+    }
+
+    /// `None` if neither the headers nor the payload have the key.
+    fn partition(&self, routing: &RoutingPlan) -> Option<PartitionRequest> {
+        let recorded = self.header(PARTITION).and_then(|text| match text.split_once(' ') {
+            Some(("hash", hash)) => hash.parse().ok().map(PartitionRequest::Hash),
+            Some((_, id)) => id.parse().ok().map(PartitionRequest::Id),
+            None => Some(PartitionRequest::Balanced),
+        });
+        let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(routing);
+        match (recorded.filter(|_| is_same), &routing.partition_key_column) {
+            (Some(request), _) => Some(request),
+            (None, Some(column)) => {
+                Some(self.column(column)?.map_or(PartitionRequest::Balanced, |text| {
+                    partition::wish(routing.partition_key_encoding, text.as_bytes())
+                }))
+            }
+            (None, None) => (!is_same).then_some(PartitionRequest::Balanced),
+        }
+    }
+
+    fn table(&self) -> Option<TableName> {
+        TableName::parse(self.header(TABLE)?).ok()
+    }
+
+    /// The text of a column in any layout of a row. `Some(None)` is NULL.
+    fn column(&self, name: &str) -> Option<Option<String>> {
+        let json: Value = serde_json::from_slice(self.payload).ok()?;
+        let rows = ["/data", "/data/data", "/after", "/old_data", "/before", ""];
+        Some(match rows.into_iter().find_map(|row| json.pointer(row)?.get(name))? {
+            Value::Null => None,
+            Value::String(text) => Some(text.clone()),
+            other => Some(other.to_string()),
+        })
+    }
+}
+
+/// The destination of a message that names none. A replay drops nothing.
+fn default(routing: &RoutingPlan) -> Option<TopicName> {
+    let applies = routing.on_missing_destination == OnMissingDestination::Default;
+    routing.default.clone().filter(|_| applies)
+}

@@ -1,0 +1,78 @@
+//! The routing of dead letters under a changed configuration.
+
+use super::*;
+use crate::config::{Config, SystemSecrets, describe};
+
+const ROW: &str = r#"{"data":{"kind":"login","tenant":"acme","part":3,"none":null}}"#;
+
+/// Routes a letter of `postgres_poll` with these headers, under a `[routing]` with these keys.
+fn route(routing: &str, headers: &[(&str, &str)]) -> Result<String, String> {
+    let text = describe::starter("postgres_poll", "/s").unwrap();
+    let text = text.replace("stream = \"shop\"\ntopic = \"outbox\"\n", "");
+    let text = format!(
+        "{text}\n[sources.poll.routing]\ndefault_stream = 's'\ndefault_topic = 't'\n{routing}"
+    );
+    let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap_or_else(|it| panic!("{it}"));
+    let usual = [
+        ("tidegate_stream", "old"),
+        ("tidegate_topic", "stripped"),
+        (SOURCE, "poll"),
+        (TABLE, "public.outbox"),
+        (ROUTED_BY, "topic_column=gone"),
+        (PARTITION, "any"),
+    ];
+    let reason = headers.iter().find(|(key, _)| *key == REASON).unwrap_or(&(REASON, "unknown"));
+    let others = headers.iter().filter(|(key, _)| *key != REASON);
+    let mut encoded = Vec::new();
+    for (key, value) in [reason].into_iter().chain(others).chain(&usual) {
+        encode_header(&mut encoded, key, value);
+    }
+    let routed = Letter::parse(ROW.as_bytes(), &encoded).route(&config.routed[0].delivery);
+    routed.map(|(to, request)| format!("{to} {request:?}")).map_err(str::to_owned)
+}
+
+#[test]
+fn a_row_follows_the_present_routing_or_stays() {
+    let by_id = "partition_key_column = 'part'\npartition_key_encoding = 'partition_id'\n\
+                 topic_defaults.partitions_count = 4";
+    let denied = "topic_column = 'kind'\n[sources.poll.routing.admission]\nmode = 'denylist'\n\
+                  denylist = [{ stream = '*', topic = 'login' }]";
+    let identity = [(KEYED_BY, "partition_by=identity"), (PARTITION, "hash 7")];
+    for (routing, headers, expected) in [
+        ("topic_column = 'gone'", &[][..], Ok("s/stripped Balanced")),
+        ("topic_column = 'kind'\nstream_column = 'tenant'", &[], Ok("acme/login Balanced")),
+        ("topic_column = 'none'", &[], Ok("s/t Balanced")),
+        ("by_table.outbox = { stream = 'a', topic = 'b' }", &[], Ok("a/b Balanced")),
+        (by_id, &[], Ok("s/t Id(3)")),
+        ("partition_by = 'identity'", &identity, Ok("s/t Hash(7)")),
+        ("", &identity, Ok("s/t Balanced")),
+        ("topic_column = 'absent'", &[], Err("no_destination")),
+        (denied, &[], Err("denylist")),
+        ("", &[(REASON, "too_large")], Err("too_large")),
+        ("", &[(REASON, "of_a_later_release")], Err("of_a_later_release")),
+        (
+            "topic_column = 'gone'",
+            &[(REASON, "invalid_name"), ("tidegate_stream", "s")],
+            Err("invalid_name"),
+        ),
+    ] {
+        let expected = expected.map(str::to_owned).map_err(str::to_owned);
+        assert_eq!(route(routing, headers), expected, "{routing} {headers:?}");
+    }
+}
+
+#[test]
+fn damaged_headers_yield_a_prefix_of_themselves() {
+    let (mut rng, mut headers) = (fastrand::Rng::with_seed(35), Vec::new());
+    for key in ["own", REASON, "also own", REASON, SOURCE] {
+        encode_header(&mut headers, key, "value");
+    }
+    let own = Letter::parse(b"", &headers).own_headers;
+    assert_eq!(user_headers(own).count(), 3);
+    for _ in 0..10_000 {
+        let mut damaged = headers[..rng.usize(1..=headers.len())].to_vec();
+        let at = rng.usize(..damaged.len());
+        damaged[at] = rng.u8(..);
+        assert!(damaged.starts_with(Letter::parse(b"", &damaged).own_headers));
+    }
+}

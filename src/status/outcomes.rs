@@ -1,0 +1,191 @@
+//! Counts the messages that did not reach their destination as configured, with the last cause.
+//!
+//! A source records with `SourceCtx::record`, the fan-out in its producer, and a webhook listener
+//! in `admin::requests`. Status, the log, metrics and the alerts then need no further code.
+
+use super::advice::escape_unprintable;
+use crate::time::UnixMicros;
+
+/// The longest cause, before its escapes.
+const MAX_CAUSE_CHARS: usize = 400;
+/// The causes that an entry formats in one second. A filter may drop millions of messages.
+const CAUSES_PER_SECOND: u32 = 256;
+
+/// What happened to a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outcome {
+    /// It was accepted or seen upstream, and can no longer be delivered.
+    Lost,
+    /// Its sender got an error.
+    Refused,
+    /// A configured policy discarded it.
+    Dropped,
+    DeadLettered,
+    /// A field transform could not parse it, and it was sent unchanged.
+    Unreadable,
+    /// No rule gave it a destination: it went to the default, or is held.
+    Unmatched,
+}
+
+impl Outcome {
+    pub const ALL: [Outcome; 6] = [
+        Outcome::Lost,
+        Outcome::Refused,
+        Outcome::Dropped,
+        Outcome::DeadLettered,
+        Outcome::Unreadable,
+        Outcome::Unmatched,
+    ];
+
+    /// The label in status and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Outcome::Lost => "lost",
+            Outcome::Refused => "refused",
+            Outcome::Dropped => "dropped",
+            Outcome::DeadLettered => "dead_lettered",
+            Outcome::Unreadable => "unreadable",
+            Outcome::Unmatched => "unmatched",
+        }
+    }
+}
+
+/// The messages with one outcome and one reason.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub outcome: Outcome,
+    pub reason: &'static str,
+    /// A loss of unknown size and a refused request each count as one.
+    pub count: u64,
+    /// One bounded line of printable text.
+    pub last_cause: String,
+    pub last_at: UnixMicros,
+    /// The causes that were formatted in the second of `last_at`.
+    formatted: u32,
+}
+
+impl Entry {
+    /// A template of [`super::advice`], or empty if the cause says all that is known.
+    pub fn advice(&self) -> &'static str {
+        match (self.outcome, self.reason) {
+            (Outcome::DeadLettered, "too_large") => "",
+            (Outcome::DeadLettered, _) => {
+                "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
+                 replay --config <config> --source <source>`"
+            }
+            (_, "http_401") => "give the sender the credential that [sources.<source>] expects",
+            (_, "http_413") => {
+                "send smaller requests; or raise max_body_bytes in [sources.<source>] and <reload>"
+            }
+            _ => "",
+        }
+    }
+}
+
+/// The entries of one source, worst outcome first. Reasons are literals, which bounds them (I5).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Outcomes {
+    entries: Vec<Entry>,
+    now: UnixMicros,
+}
+
+impl Outcomes {
+    /// Dates the records that follow.
+    pub fn set_time(&mut self, now: UnixMicros) {
+        self.now = now;
+    }
+
+    /// No entries, at the same time.
+    pub fn empty(&self) -> Outcomes {
+        Outcomes { entries: Vec::new(), now: self.now }
+    }
+
+    /// Counts messages. `cause` may quote a sender, but no credential, secret path or payload.
+    pub fn record(
+        &mut self,
+        (outcome, reason): (Outcome, &'static str),
+        count: u64,
+        cause: impl FnOnce() -> String,
+    ) {
+        let (now, entry) = (self.now, self.entry(outcome, reason));
+        if entry.last_at.0 / 1_000_000 != now.0 / 1_000_000 {
+            entry.formatted = 0;
+        }
+        (entry.count, entry.last_at) = (entry.count.saturating_add(count), now);
+        if entry.formatted < CAUSES_PER_SECOND {
+            entry.formatted += 1;
+            entry.last_cause = printable(&cause());
+        }
+    }
+
+    /// Adds the counts of `other`. The later cause wins.
+    pub fn merge(&mut self, other: Outcomes) {
+        for new in other.entries {
+            let entry = self.entry(new.outcome, new.reason);
+            entry.count = entry.count.saturating_add(new.count);
+            if new.last_at.0 >= entry.last_at.0 {
+                (entry.last_at, entry.last_cause) = (new.last_at, new.last_cause);
+            }
+        }
+    }
+
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    pub fn count(&self, outcome: Outcome) -> u64 {
+        let entries = self.entries.iter().filter(|entry| entry.outcome == outcome);
+        entries.map(|entry| entry.count).fold(0, u64::saturating_add)
+    }
+
+    fn entry(&mut self, outcome: Outcome, reason: &'static str) -> &mut Entry {
+        let found =
+            self.entries.binary_search_by_key(&(outcome, reason), |it| (it.outcome, it.reason));
+        let index = found.unwrap_or_else(|index| {
+            let (count, last_cause, last_at, formatted) = Default::default();
+            let entry = Entry { outcome, reason, count, last_cause, last_at, formatted };
+            self.entries.insert(index, entry);
+            index
+        });
+        &mut self.entries[index]
+    }
+}
+
+/// The beginning of `text`, with its unprintable characters escaped.
+pub(crate) fn printable(text: &str) -> String {
+    match text.char_indices().nth(MAX_CAUSE_CHARS) {
+        Some((end, _)) => escape_unprintable(&text[..end]) + "…",
+        None => escape_unprintable(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DROPPED: (Outcome, &str) = (Outcome::Dropped, "denylist");
+
+    #[test]
+    fn a_cause_is_one_bounded_printable_line() {
+        let mut outcomes = Outcomes::default();
+        outcomes.record(DROPPED, 1, || format!("\x1b[2J\n\u{202e}{}", "é".repeat(10_000)));
+        let expected = format!(r"\u{{1b}}[2J\n\u{{202e}}{}…", "é".repeat(MAX_CAUSE_CHARS - 6));
+        assert_eq!(outcomes.entries()[0].last_cause, expected);
+    }
+
+    #[test]
+    fn a_flood_is_counted_exactly_and_described_again_in_the_next_second() {
+        let mut outcomes = Outcomes::default();
+        (1..=1000).for_each(|n| outcomes.record(DROPPED, 1, || n.to_string()));
+        assert_eq!(outcomes.entries()[0].last_cause, CAUSES_PER_SECOND.to_string());
+        outcomes.set_time(UnixMicros(1_000_000));
+        outcomes.record(DROPPED, 2, || "later".into());
+        let mut earlier = Outcomes::default();
+        earlier.record(DROPPED, 5, || "earlier".into());
+        earlier.record((Outcome::Lost, "gap"), 7, || "gone".into());
+        outcomes.merge(earlier);
+        let shown: Vec<_> =
+            outcomes.entries().iter().map(|it| (it.count, &*it.last_cause)).collect();
+        assert_eq!(shown, [(7, "gone"), (1007, "later")]);
+    }
+}
