@@ -275,7 +275,10 @@ fn an_upstream_that_lost_its_tail_and_grew_past_the_position_is_found_as_a_start
     assert!(seen.contains("partition 0 holds another message at offset 19"), "{seen}");
     let mut daemon = Daemon::start(&home, &config);
     let feed = daemon.wait_for_reason(SECONDS, &topic, 0, "history_changed");
-    assert_eq!(feed["advice"], *advice, "{feed:#}");
+    // Only the advice for a stopped daemon starts one.
+    let (beside, live) = (crate::support::Advice::of(&feed), &feed["advice"]);
+    let (rebuild, _) = advice.split_once(" while the daemon is stopped").expect("a start");
+    assert!(beside.contains(rebuild) && !beside.contains("tidegate run"), "{advice}\n{live}");
     daemon.stop();
 }
 

@@ -139,7 +139,7 @@ fn shows_breakers_and_advice(browser: &Browser) {
     browser.shows("#destinations tbody", "Open");
     browser.shows("#findings", "circuit_open");
     browser.shows("#findings", MARKUP);
-    browser.shows("#findings", "Advice: see what the destination refuses");
+    browser.shows("#findings", "Advice: remove the cause of the destination's error");
     browser.shows("#plots", "Unacked");
     assert_eq!(browser.eval("[$('#partitions').hidden, $$('img').length]"), json!([true, 0]));
 }

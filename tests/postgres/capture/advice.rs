@@ -284,7 +284,7 @@ fn held_rows_are_abandoned_or_dropped() {
                     \"public.orders\" = { stream = \"$stream\", topic = \"orders\" }";
     for (source, table, reason, words) in [
         (&*denied, "orders", "destination_refused", "abandon-batch"),
-        (unrouted, "stray", "no_destination", "drop such rows"),
+        (unrouted, "stray", "no_destination", "drop them"),
     ] {
         let stage = Stage::new(&format!("{ORDERS}; {}", ORDERS.replace("orders", "stray")), source);
         let daemon = stage.streaming();
