@@ -95,6 +95,8 @@ pub(crate) enum UnitSabotage {
     ClaimBesideRival,
     /// A range that was read ahead keeps the message that it overlaps with the one before.
     OverlapKept,
+    /// `exactly_once` saves the end of a partition, although the checkpoint covers less.
+    LatestEndSaved,
 }
 
 #[cfg(test)]

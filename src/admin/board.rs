@@ -134,9 +134,9 @@ impl From<&RoutedPlan> for ConfiguredSource {
         let from = plan.postgres().map(|it| it.redacted()).unwrap_or_default().into();
         let from = plan.mirror().map_or(from, |it| it.from.key.clone());
         let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
-        // The guarantee is at least once: a crash repeats what followed the saved checkpoint.
+        let guarantee = plan.delivery.exactly_once.map_or("at_least_once", |_| "exactly_once");
         let capabilities = plan.source.capabilities();
-        Self { kind: plan.kind, capabilities, from, to, ..Self::new(key) }
+        Self { kind: plan.kind, capabilities, from, to, guarantee, ..Self::new(key) }
     }
 }
 

@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::error::BenchError;
-use super::figures::{Figures, Side};
+use super::figures::{Figures, MIB, Side, Spread, json_report, text_report};
 use super::latency::{self, RATE};
 use super::null_sink::SLOTS;
 use super::testbed::{Testbed, create_slot};
@@ -22,7 +22,7 @@ use super::wait::Waiter;
 use super::workload::Workload;
 use super::{drain, finish, listed, name_of, postgres, procfs, progress};
 use crate::bench::flags;
-use crate::cli::Exit;
+use crate::cli::{Exit, report};
 
 /// Rounds of the latency measurement for each side.
 const ROUNDS: u64 = 2;
@@ -125,6 +125,42 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     Ok(match args.json {
         true => figures.json(&machine, &options).to_string(),
         false => figures.text(),
+    })
+}
+
+/// `--exactly-once`: daemons with and without the key drain identical slots, in alternating order.
+pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchError> {
+    let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
+    let (bin, waiter) = (postgres::find(args.pg_bin.as_deref())?, waiter_for(rows)?);
+    let slots: Vec<String> =
+        (0..args.runs).flat_map(|run| ["a", "b"].map(|side| slot(side, run))).collect();
+    progress(args.json, args.workload.describe(rows));
+    let testbed = Testbed::start(bin, (args.workload, args.sink), rows, &slots, 0, waiter)?;
+    let (mut with, mut without) = (Side::default(), Side::default());
+    for run in 0..args.runs {
+        for has_key in [run.is_multiple_of(2), !run.is_multiple_of(2)] {
+            match has_key {
+                true => with.runs.push(drain::exactly_once(&testbed, &slot("a", run))?),
+                false => without.runs.push(drain::ours(&testbed, &slot("b", run))?),
+            }
+        }
+    }
+    let ratio = with.rows_per_second(rows).ratio(without.rows_per_second(rows));
+    let (mut json, mut lines) = (json!({ "ratio": ratio, "options": options(args, rows) }), vec![]);
+    for (name, side) in [("exactly_once", with), ("at_least_once", without)] {
+        let (rate, cpu) = (side.rows_per_second(rows), side.cpu(rows));
+        let peak = Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB));
+        lines.push(vec![name.to_owned(), rate.shown(0), cpu.shown(2), peak.shown(1)]);
+        rate.add_to(&mut json[name], "rows_per_second");
+        cpu.add_to(&mut json[name], "cpu_seconds_per_million");
+        peak.add_to(&mut json[name], "peak_memory_mib");
+    }
+    let table = report::table(&["", "rows/s", "CPU s per million", "peak MiB"], &lines);
+    Ok(match args.json {
+        true => json_report(json, args.runs as usize, procfs::machine()).to_string(),
+        false => {
+            text_report(&format!("{table}ratio of the rates: {ratio:.3}\n"), args.runs as usize)
+        }
     })
 }
 

@@ -44,6 +44,11 @@ pub fn ours(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
     daemon(testbed, Input::Slot(slot))
 }
 
+/// The same with `exactly_once`.
+pub fn exactly_once(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
+    daemon(testbed, Input::ExactlyOnce(slot))
+}
+
 /// Polls the table with a daemon.
 pub fn polling(testbed: &Testbed) -> Result<Drained, BenchError> {
     daemon(testbed, Input::Polling)
@@ -60,7 +65,8 @@ fn began(testbed: &Testbed, slot: Option<&str>, started: u64) -> Result<u64, Ben
 }
 
 fn daemon(testbed: &Testbed, input: Input<'_>) -> Result<Drained, BenchError> {
-    let slot = if let Input::Slot(slot) = input { Some(slot) } else { None };
+    let slot =
+        if let Input::Slot(slot) | Input::ExactlyOnce(slot) = input { Some(slot) } else { None };
     let started = now();
     let run = || {
         let mut daemon = Daemon::start(testbed, input, false)?;

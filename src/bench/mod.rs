@@ -45,7 +45,13 @@ use crate::cli::{Exit, report};
 #[allow(clippy::large_enum_variant, reason = "built once")]
 pub(crate) enum Benchmark {
     /// Drain a Postgres replication slot, side by side with pg_recvlogical
-    Capture(capture::CaptureArgs),
+    Capture {
+        #[command(flatten)]
+        args: capture::CaptureArgs,
+        /// Compare the rates with and without exactly_once instead; the target is 0.95
+        #[arg(long)]
+        exactly_once: bool,
+    },
     /// Mirror between two built-in brokers or real servers, side by side with a peer
     Relay {
         #[command(flatten)]
@@ -96,7 +102,8 @@ impl Benchmark {
     /// `matches` tells which arguments were given.
     pub fn run(&self, matches: &ArgMatches) -> Exit {
         match self {
-            Self::Capture(args) => capture::run(args),
+            Self::Capture { args, exactly_once: false } => capture::run(args),
+            Self::Capture { args, .. } => finish(args.json, capture::compare_exactly_once(args)),
             Self::Relay { args, options } => relay::run_with(args, options.with_omissions(matches)),
             Self::Latency { args, brokers } => hop::run_with(args, *brokers),
             Self::Commit(args) => saves::run(args),

@@ -115,6 +115,8 @@ impl Testbed {
 pub enum Input<'a> {
     /// It drains this slot.
     Slot(&'a str),
+    /// The same with `exactly_once`.
+    ExactlyOnce(&'a str),
     /// It polls the table.
     Polling,
     /// It creates a slot and takes the initial snapshot of the table.
@@ -195,6 +197,7 @@ fn config(
     };
     let kind = match input {
         Input::Slot(slot) => capture(slot),
+        Input::ExactlyOnce(slot) => capture(slot) + "\nexactly_once = true",
         Input::Polling => "kind = \"postgres_poll\"".to_owned(),
         Input::Snapshot => capture("bench_snapshot") + "\nsnapshot = \"initial\"",
     };

@@ -43,6 +43,7 @@ use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{
     FeedReport, FileReport, FoundFile, SourceReport, TopicReport, report as merge,
 };
+use crate::statefile::routed::OFFSETS_KIND;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StateAction {
@@ -419,7 +420,9 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
     let routed = plan.routed.iter().find(|it| *it.delivery.key == *source);
     // Without a position, only the configuration tells the kind.
     let is_capture = routed.filter(|_| files.is_empty()).map(|it| it.capture().is_some());
-    if !files.newest_opaque(source).is_empty() || is_capture == Some(false) {
+    let opaque = files.newest_opaque(source);
+    if opaque.iter().any(|(_, it)| it.checkpoint.kind != OFFSETS_KIND) || is_capture == Some(false)
+    {
         return "the next start begins as the first one did; its messages may be sent again";
     }
     if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {

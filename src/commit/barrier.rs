@@ -121,6 +121,10 @@ impl Barrier {
         self.check();
     }
 
+    pub fn acked(&self) -> BatchId {
+        self.acked
+    }
+
     pub fn is_committing(&self) -> bool {
         self.committing.is_some()
     }

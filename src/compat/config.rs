@@ -125,6 +125,7 @@ impl DeliveryPlan {
             by_prefix: Vec::new(),
             dialect: Dialect::Own,
             has_imported_slot: false,
+            exactly_once: None,
             tests: capture.tests.iter().cloned().map(Assertion::from).collect(),
             auto_create: capture.auto_create,
             require_durable: capture.require_durable,

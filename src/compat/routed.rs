@@ -64,6 +64,7 @@ impl From<CaptureSpec> for RoutedSpec {
     fn from(spec: CaptureSpec) -> RoutedSpec {
         let CaptureSpec { id, plan, saved, carried, generation, accept_gap } = spec;
         RoutedSpec {
+            offsets: None,
             id,
             plan: DeliveryPlan::of(&plan),
             saved: saved.clone().map(|saved| RoutedState::from(saved).delivery),

@@ -144,6 +144,9 @@ pub(crate) struct DeliveryPlan {
     pub dialect: Dialect,
     /// Iggy's connector has read the slot, so it must exist. A start that imports sets this.
     pub has_imported_slot: bool,
+    /// Set by the key `exactly_once`: a hash of the settings that decide which message a position
+    /// names. Saved offsets count only under the same hash.
+    pub exactly_once: Option<u64>,
     pub tests: Vec<Assertion>,
     /// Create streams and topics that are missing.
     pub auto_create: bool,

@@ -14,7 +14,7 @@ use super::control_file;
 use crate::batch::SourceKey;
 use crate::config::{Config, MirrorPlan, RoutedPlan};
 use crate::ingest::http::import::revocations;
-use crate::ingest::import::{checkpoint, mirror_offsets};
+use crate::ingest::import::{checkpoint, mirror_offsets, without_producer};
 use crate::shard::driver::clock::wall;
 use crate::statefile::control::{self, ControlState, TopicStart};
 use crate::statefile::inspect::file_name;
@@ -82,14 +82,15 @@ fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, S
         let content = revoked.map(Content::Checkpoint);
         return Ok(Import { text, is_passed_over: true, content });
     }
-    let bytes = bytes()?;
+    let file = bytes()?;
+    let bytes = without_producer(&file)?;
     if bytes.is_empty() {
         let text = format!("{path:?} is absent or empty, so the source starts as new");
         return Ok(Import { text, is_passed_over: false, content: None });
     }
     let (content, position) = match config.mirrors.iter().find(|plan| plan.key == *source) {
-        Some(plan) => mirror_starts(plan, mirror_offsets(&bytes)?),
-        None => match checkpoint(routed.ok_or("there is no such source")?, &bytes)? {
+        Some(plan) => mirror_starts(plan, mirror_offsets(bytes)?),
+        None => match checkpoint(routed.ok_or("there is no such source")?, bytes)? {
             Some(Checkpoint::Opaque(saved)) => {
                 let position = saved.display.clone();
                 (Content::Checkpoint(Checkpoint::Opaque(saved)), position)

@@ -218,7 +218,9 @@ impl SavedRouted {
         plan: &RoutedPlan,
         accept_gap: bool,
     ) -> Result<(RoutedSpec, Option<String>), String> {
-        let SavedRouted { entry, carried, generation, .. } = self;
+        let SavedRouted { entry, mut carried, generation, .. } = self;
+        let offsets =
+            carried.iter().position(RoutedState::has_offsets).map(|at| carried.remove(at));
         let (mut saved, checkpoint) = entry.map(|it| (it.delivery, it.checkpoint)).unzip();
         let open = |checkpoint| {
             ingest::open(id, plan, checkpoint, accept_gap).map_err(|it| it.to_string())
@@ -233,7 +235,7 @@ impl SavedRouted {
             (opened, _) => (opened?, None),
         };
         let plan = plan.delivery.clone();
-        Ok((RoutedSpec { id, plan, source, saved, carried, generation }, refused))
+        Ok((RoutedSpec { id, plan, source, saved, offsets, carried, generation }, refused))
     }
 }
 

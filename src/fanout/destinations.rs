@@ -90,6 +90,8 @@ pub struct Destination {
     pub turn: u32,
     /// Largest record that fits a frame with these names.
     pub most_record: usize,
+    /// `exactly_once` allows no send until it has read the topic and saved its offsets.
+    pub(crate) is_held: bool,
     /// Whether `last_error` is about a missing grant.
     is_denied: bool,
     stream_key: Box<[u8]>,
@@ -288,6 +290,7 @@ impl Destinations {
             is_volatile: false,
             turn: 0,
             most_record: MAX_REQUEST - around,
+            is_held: false,
             is_denied: false,
             stream_key: Box::default(),
             topic_key: Box::default(),

@@ -33,6 +33,7 @@ pub(crate) mod queues;
 pub mod route;
 pub(crate) mod send_limit;
 pub(crate) mod send_size;
+pub(crate) mod stamp;
 pub(crate) mod transform;
 pub(crate) mod writer;
 

@@ -15,6 +15,7 @@ use super::partition::PartitionRequest;
 use super::producer::refused::{Description, Unverified, remark};
 use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
+use super::stamp::{Position, Stamp};
 use super::transform::Prepared;
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
@@ -30,6 +31,13 @@ pub(crate) trait Message: Columns {
     /// The message id, which must be the same when the message is read again, and its origin time
     /// in microseconds since the Unix epoch.
     fn identity(&mut self) -> (u128, u64);
+
+    /// What `exactly_once` recognises the message by. The id serves only if no other message of the
+    /// source can have it, not even another version of the same row. A wrapper must pass this on.
+    #[inline(always)]
+    fn position(&mut self) -> Position {
+        Position::stable(self.identity().0)
+    }
 
     /// The payload, if the source has it as bytes already.
     fn payload(&self) -> Option<&[u8]> {
@@ -490,6 +498,7 @@ impl<'a> BatchWriter<'a> {
         more_headers: &[u8],
     ) -> Result<(), M::Error> {
         let (id, origin_us) = message.identity();
+        let stamp = self.stamp(&mut message);
         let written = self.producer.add(
             Label { dest, choice, id, origin_us },
             #[inline(always)]
@@ -498,6 +507,9 @@ impl<'a> BatchWriter<'a> {
                 let payload_end = out.len();
                 message.write_headers(out);
                 out.extend_from_slice(more_headers);
+                if let Some(stamp) = stamp {
+                    stamp.write(out, payload_end);
+                }
                 Ok(out.len() - payload_end)
             },
         )?;
@@ -505,6 +517,12 @@ impl<'a> BatchWriter<'a> {
             self.handle_oversized(route, message, written);
         }
         Ok(())
+    }
+
+    #[inline(always)]
+    fn stamp(&self, message: &mut impl Message) -> Option<Stamp> {
+        let tag = self.producer.once.as_ref()?.tag();
+        Some(Stamp { tag, position: message.position() })
     }
 
     /// Holds a message that fits no frame, or writes a dead letter that names it.
@@ -524,6 +542,9 @@ impl<'a> BatchWriter<'a> {
             message.write_headers(&mut headers);
             headers.extend(self.dead_letter_headers(route, &message, Reason::TooLarge));
             encode_header(&mut headers, "tidegate_size", &size.to_string());
+            if let Some(stamp) = self.stamp(&mut message) {
+                stamp.write(&mut headers, 0);
+            }
             // A key and a few hundred bytes of headers fit any frame.
             let Ok(_) = self.producer.add(label, copy_of(&message.key(), &headers));
         }

@@ -234,6 +234,11 @@ impl Relay {
         let whole = scan(&self.stored(0, 0, 0), Verify::Full).ok()?.pop()?;
         Some(whole.from_offset(count.into())?.relay())
     }
+    /// The id and the user headers of each message of a record that was built, and not joined.
+    pub(crate) fn frames(&self) -> impl Iterator<Item = (u128, &[u8])> {
+        let next = |frame: &Frame<'_>| Frame::at(&self.blob, frame.end);
+        std::iter::successors(Frame::at(&self.blob, 0), next).map(|it| (it.id, it.user_headers))
+    }
     /// The id of the first message.
     pub(crate) fn first_id(&self) -> Option<u128> {
         Frame::at(&self.blob, 0).map(|frame| frame.id)

@@ -13,12 +13,13 @@ use crate::statefile::routed::Checkpoint;
 
 /// The start of the record that `exactly_once` puts in front of a state.
 const EXACTLY_ONCE: &[u8] = b"\0IGGYEO";
+/// The rest of it: the version, the producer, and whether a state follows.
+const PRODUCER_LEN: usize = 1 + 18 + 1;
 /// The decoder counts two levels for each array or map. No known state nests more than five.
 const MAX_DEPTH: usize = 32;
 
 /// The checkpoint at which a routed source continues. `None`: upstream keeps the position.
 pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Checkpoint>, String> {
-    refuse_exactly_once(bytes)?;
     match &routed.source {
         SourcePlan::Http(_) => super::http::import::import(bytes).map(Some),
         // The broker keeps the session, and the file at most a count.
@@ -37,7 +38,6 @@ pub(crate) fn checkpoint(routed: &RoutedPlan, bytes: &[u8]) -> Result<Option<Che
 
 /// The next upstream offset of each partition of a mirror.
 pub(crate) fn mirror_offsets(bytes: &[u8]) -> Result<BTreeMap<u32, u64>, String> {
-    refuse_exactly_once(bytes)?;
     let [offsets, messages, errors] = decode(bytes)?.fields(["offsets", "messages", "errors"])?;
     messages.number().and(errors.number())?;
     let entry = |(partition, last): (Field, Field)| {
@@ -59,13 +59,17 @@ pub(super) fn postgres_offsets(bytes: &[u8]) -> Result<BTreeMap<String, String>,
     offsets.entries()?.into_iter().map(entry).collect()
 }
 
-fn refuse_exactly_once(bytes: &[u8]) -> Result<(), String> {
-    if bytes.starts_with(EXACTLY_ONCE) {
-        return Err("it begins with an exactly_once record, expected the bare state of a \
-                    connector without exactly_once"
-            .into());
+/// The plug-in's own state, without the producer record of Iggy's `exactly_once`. That record
+/// means nothing here, so the batch that Iggy's runtime had not saved may be sent again.
+pub(crate) fn without_producer(bytes: &[u8]) -> Result<&[u8], String> {
+    match bytes.strip_prefix(EXACTLY_ONCE).map(|rest| rest.split_at_checked(PRODUCER_LEN)) {
+        None => Ok(bytes),
+        Some(Some(([1, .., 1], state) | ([1, .., 0], state @ []))) => Ok(state),
+        Some(_) => Err(format!(
+            "it begins with an exactly_once record that is cut or of another layout, expected \
+             version 1 with {PRODUCER_LEN} bytes"
+        )),
     }
-    Ok(())
 }
 
 /// The one value that `bytes` hold.
@@ -150,12 +154,23 @@ mod tests {
     }
 
     #[test]
+    fn the_record_of_exactly_once_is_passed_over() {
+        let file =
+            |version, flag, state| [EXACTLY_ONCE, &[version], &[7; 18], &[flag], state].concat();
+        assert_eq!(without_producer(MIRROR), Ok(MIRROR));
+        assert_eq!(without_producer(&file(1, 1, MIRROR)), Ok(MIRROR));
+        assert_eq!(without_producer(&file(1, 0, b"")), Ok(&b""[..]));
+        for bad in [file(2, 1, MIRROR), file(1, 0, MIRROR), file(1, 1, b"")[..20].to_vec()] {
+            assert!(without_producer(&bad).unwrap_err().contains("an exactly_once record"));
+        }
+    }
+
+    #[test]
     fn another_layout_is_refused_with_seen_and_expected() {
         let last = b"\x93\x81\x00\xcf\xff\xff\xff\xff\xff\xff\xff\xff\x00\x00";
-        let cases: [(&[u8], &str); 7] = [
+        let cases: [(&[u8], &str); 6] = [
             (b"\x94\x80\x00\x00\x00", "is an array of 4, expected an array of 3: offsets,"),
             (b"\x93\x80\x00\x00\x00", "it has 5 bytes, expected the 4"),
-            (b"\0IGGYEO\x01\x93\x80\x00\x00", "an exactly_once record"),
             (POSTGRES, "messages is a map of 1, expected an integer"),
             (last, "expected an offset below 2^63"),
             (&[0x91; 100_000], "cannot be decoded"),

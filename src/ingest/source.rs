@@ -18,6 +18,7 @@ use super::io::{SourceCtx, SourceEvent};
 use super::postgres_cdc::source::SlotStatus;
 pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
+use crate::fanout::destinations::DestId;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
 use crate::status::reason::Reason;
 use crate::status::snapshots::SnapshotRequest;
@@ -45,6 +46,12 @@ pub(crate) trait Source: Any + Send {
 
     /// The state to restart from, which covers the acked batches and no message that is not acked.
     fn checkpoint(&mut self) -> Checkpoint;
+
+    /// The batch below which the checkpoint covers the messages of a destination, so that a restart
+    /// does not read them again. For `exactly_once`.
+    fn covered(&self, acked: BatchId, _: DestId) -> BatchId {
+        acked
+    }
 
     /// The last checkpoint is on disk. A source needs this if it saves more than whole batches.
     fn saved(&mut self) {}

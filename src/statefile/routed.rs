@@ -7,6 +7,9 @@ use super::snapshots::Snapshots;
 use super::{CaptureCounters, CaptureState, MAX_DESTINATIONS};
 use crate::batch::TopicName;
 
+/// The kind of the entry with the destination offsets of `exactly_once`. No source has it.
+pub(crate) const OFFSETS_KIND: &str = "exactly_once";
+
 /// The entry of one routed source.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RoutedState {
@@ -74,6 +77,10 @@ impl From<CaptureState> for RoutedState {
 }
 
 impl RoutedState {
+    pub fn has_offsets(&self) -> bool {
+        matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == OFFSETS_KIND)
+    }
+
     pub fn of_slot(
         mut slot: CaptureState,
         snapshots: Snapshots,

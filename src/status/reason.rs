@@ -168,6 +168,9 @@ reasons! {
         "no message is lost; for larger sends, raise message_bus.max_message_size on the \
          destination, or the limit of its proxy; a max_batch_bytes below the limit avoids most \
          connection resets";
+    /// `exactly_once` could not tell whether the destination had some messages, and sent them.
+    POSSIBLE_REPEATS = Running "possible_repeats",
+        "no message was skipped; have the consumers of that partition drop repeats by message id";
     /// The destination closes the connection on a send of one large message.
     MESSAGE_TOO_LARGE = Degraded "message_too_large",
         "raise message_bus.max_message_size on the destination, or the limit of its proxy, to at \

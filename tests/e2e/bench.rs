@@ -558,3 +558,14 @@ fn a_mirror_with_nothing_to_copy_is_measured() {
     assert!((0.0..60.0).contains(&number(&report["cpu_percent"])), "{report:#}");
     assert!(number(&report["peak_memory_mib"]) > 1.0);
 }
+
+#[test]
+fn the_rates_with_and_without_exactly_once_are_compared() {
+    let (code, out, err) = run("--exactly-once --rows 1000 --runs 1 --json");
+    assert_eq!(code, 0, "{out}{err}");
+    let report: Value = serde_json::from_str(&out).expect("one JSON object");
+    for side in ["exactly_once", "at_least_once"] {
+        assert!(report[side]["rows_per_second"].as_f64() > Some(0.0), "{report}");
+    }
+    assert!(report["ratio"].as_f64() > Some(0.0), "{report}");
+}

@@ -11,6 +11,7 @@ mod console;
 mod coordination;
 mod demo;
 mod etcd;
+mod exactly_once;
 mod fault;
 mod file;
 mod grants;

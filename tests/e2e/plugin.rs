@@ -340,3 +340,18 @@ fn a_member_releases_a_plugin_only_after_its_process_has_ended() {
     eventually(limit(), "the release", || when(is_released()));
     assert!(!has_child(), "the next owner would poll beside it");
 }
+
+#[test]
+fn exactly_once_finds_the_acked_batches_of_a_poll_that_was_not_saved() {
+    const KEYS: &str = "exactly_once = true\nmax_batch_bytes = \"4KiB\"\n";
+    let rig = Rig::new();
+    rig.put("batch-1", &format!("{}b last", "a same\n".repeat(200)));
+    let daemon = rig.scripted("cdc", &format!("{KEYS}{ONLY_A}"));
+    rig.messages("scripted", "a", 200);
+    // An orderly stop saves the acks, which the plug-in's state does not cover.
+    daemon.stop();
+    let daemon = rig.scripted("cdc", KEYS);
+    has_saved(&daemon, "0/1");
+    let counts = ["a", "b"].map(|topic| rig.messages("scripted", topic, 1).len());
+    assert_eq!(counts, [200, 1]);
+}

@@ -243,6 +243,7 @@ impl Control {
             }
             ToControl::Drained => self.drained += 1,
             ToControl::Note { source, text, .. } => {
+                world.exactly_once.iter_mut().for_each(|it| it.handle_note(&source, &text));
                 world.story.tell(|| format!("{source}: {text}"))
             }
             ToControl::Abandoned { order, answer } => {

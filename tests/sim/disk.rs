@@ -10,6 +10,7 @@ use crate::shard::event::Event;
 use crate::statefile::format::{LATEST, decode_up_to};
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
+use crate::statefile::routed::OFFSETS_KIND;
 use crate::statefile::store::{Op, Save};
 use crate::statefile::{CaptureState, FeedState, OpaqueState, SourceState, StateFile, StateFiles};
 
@@ -215,6 +216,7 @@ impl Disk {
     pub fn checkpoint(&self, source: &str) -> Option<&OpaqueState> {
         let files = self.checkpoints.iter().filter(|((key, _), _)| **key == *source);
         let entries = files.flat_map(|(_, entries)| entries);
+        let entries = entries.filter(|entry| entry.checkpoint.kind != OFFSETS_KIND);
         entries.max_by_key(|entry| (entry.delivery.epoch, entry.delivery.sequence))
     }
 

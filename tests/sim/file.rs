@@ -13,8 +13,8 @@ use crate::sim::file_system::FileSystem;
 use crate::sim::scenario::WEST;
 use crate::sim::world::World;
 
-const KEY: &str = "logs";
-const TOPIC: (&str, &str) = ("files", "lines");
+pub const KEY: &str = "logs";
+pub const TOPIC: (&str, &str) = ("files", "lines");
 /// The first bytes of a line, which no other line begins with.
 const LABEL_BYTES: usize = 12;
 /// How long a writer may go on with a renamed file, or take from a copy to the truncation, ms.

@@ -19,6 +19,7 @@ mod coverage;
 mod crash;
 mod daemon;
 mod disk;
+mod exactly_once;
 mod faults;
 mod file;
 mod file_system;

@@ -17,8 +17,8 @@ use crate::sim::agenda::{Agenda, Due, Owner};
 use crate::sim::scenario::WEST;
 use crate::sim::world::World;
 
-const KEY: &str = "polled";
-const TOPIC: (&str, &str) = ("polled", "rows");
+pub const KEY: &str = "polled";
+pub const TOPIC: (&str, &str) = ("polled", "rows");
 const OID: u64 = 7;
 
 type Client = (u16, PgConnId);

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use twox_hash::XxHash3_128;
 
 use crate::sim::daemon::Daemon;
+use crate::sim::exactly_once;
 use crate::sim::scenario::WEST;
 use crate::sim::world::World;
 
@@ -63,6 +64,7 @@ impl Generator {
     /// At rest the destination holds `max_count` messages and no other, some perhaps twice.
     pub fn judge(&self, world: &mut World) {
         assert_eq!(self.delivered(world).len() as u64, self.max_count);
+        exactly_once::judge(world, KEY, TOPIC, self.partitions);
     }
 
     /// The payload of each id at the destination. A repeat must equal the first copy.

@@ -12,8 +12,9 @@ use crate::sim::capture::Captures;
 use crate::sim::coverage::{Coverage, Met, Reach, State};
 use crate::sim::crash::skips_offsets;
 use crate::sim::daemon::{Daemon, Shard};
+use crate::sim::exactly_once;
 use crate::sim::faults::{self, Fault};
-use crate::sim::file::Logs;
+use crate::sim::file::{self, Logs};
 use crate::sim::invariants;
 use crate::sim::offsets::{Consumers, Task};
 use crate::sim::oracle;
@@ -119,7 +120,7 @@ impl Sim {
         sources.extend(senders.iter().map(|it| &*it.config));
         let table = poll::Table::of(seed);
         sources.extend(table.iter().map(|it| &*it.config));
-        let mut scenario = Scenario::new(&mut rng, sources);
+        let mut scenario = Scenario::new(&mut rng, exactly_once::configure(seed, sources));
         let births = Births::of(seed).filter(|_| !scenario.is_tight);
         scenario.has_patterns = births.is_some();
         scenario.is_far = is_far(seed) && !scenario.is_tight;
@@ -129,7 +130,9 @@ impl Sim {
         }
         let plan = scenario.plan(scenario.policy);
         let policies = Policies::of(seed, scenario.is_tight);
-        let world = World { table, policies, ..World::new(rng.u64(..), clusters, is_told) };
+        let exactly_once = exactly_once::is_on(seed).then(Default::default);
+        let world =
+            World { table, policies, exactly_once, ..World::new(rng.u64(..), clusters, is_told) };
         let (topics, lines) = (scenario.topics.clone(), lines(&scenario.topics));
         let figures = Figures::default();
         Sim {
@@ -373,6 +376,8 @@ impl Sim {
         self.captures.judge(&mut self.world, daemon);
         self.generator.iter().for_each(|it| it.judge(&mut self.world));
         self.senders.iter_mut().for_each(|it| it.judge(&mut self.world));
+        exactly_once::judge(&mut self.world, file::KEY, file::TOPIC, 1);
+        exactly_once::judge(&mut self.world, poll::KEY, poll::TOPIC, 1);
         let end = self.world.agenda.now() + LETTING_GO;
         for shard in 0..daemon.shards.len() {
             while let Some(daemon) = &self.daemon

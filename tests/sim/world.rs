@@ -14,6 +14,7 @@ use crate::sim::blame::Blame;
 use crate::sim::cluster::{self, Cluster};
 use crate::sim::coverage::Reach;
 use crate::sim::disk::Disk;
+use crate::sim::exactly_once::Reports;
 use crate::sim::faults::{Fault, reach_of};
 use crate::sim::policies::Policies;
 use crate::sim::poll::Table;
@@ -30,6 +31,8 @@ pub struct World {
     pub disk: Disk,
     /// What the mirror does about bad messages, if the seed has them.
     pub policies: Option<Policies>,
+    /// Set if the routed sources have `exactly_once`.
+    pub exactly_once: Option<Reports>,
     /// The sources that an operator has paused.
     pub paused: BTreeSet<SourceKey>,
     /// The control file of each mirror.
@@ -68,6 +71,7 @@ impl World {
             table: None,
             disk,
             policies: None,
+            exactly_once: None,
             paused: BTreeSet::new(),
             controls: BTreeMap::new(),
             call_answers: BTreeMap::new(),

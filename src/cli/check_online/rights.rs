@@ -141,6 +141,10 @@ impl<'a> Needs<'a> {
         let (to, routing) = (&*plan.to.key, &plan.routing);
         for topic in plan.literals() {
             self.destination(to, &topic, plan.auto_create);
+            if plan.exactly_once.is_some() && matches!(self.look(to, &topic), Some(Look::Found(_)))
+            {
+                self.need(to, &topic, Right::Poll, "read it back", ", or remove exactly_once");
+            }
         }
         let admission = &routing.admission;
         let are_all_named = admission.mode == AdmissionMode::Allowlist

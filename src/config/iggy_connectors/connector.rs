@@ -89,20 +89,19 @@ pub(super) fn read(
     let transforms = transforms::read(&input.table("transforms"));
     check_schema(&source, payload, findings);
     let transforms = applied(transforms, payload, findings);
+    // A mirror that is not routed copies exactly once without the key.
+    let exactly_once = input.enabled("exactly_once", false).map(|place| place.item(true));
     if payload != Payload::Mirrored || routing.is_some() || !transforms.is_empty() {
         if payload == Payload::Mirrored {
             to_routed_mirror(&mut source.table);
         }
         source.table.put("commit_stop_grace", grace);
+        source.table.put("exactly_once", exactly_once);
         add_routing(&mut source, routing, transforms);
     } else if let Some(Item { place, .. }) = grace {
         let seen = "no effect, because a mirror commits nothing upstream";
         let advice = "remove the key; drain_timeout in [tidegate.daemon] limits a stop";
         findings.warn(&place, words(seen, "a source that is routed", advice));
-    }
-    if let Some(place) = input.enabled("exactly_once", false) {
-        let advice = "leave this source to Iggy's runtime; repeats here keep their message ids";
-        findings.fail(&place, words("exactly_once is not available", "false", advice));
     }
     input.skip(&["plugin_config_format", "verbose", "benchmark"]);
     input.finish();

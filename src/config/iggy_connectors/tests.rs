@@ -200,7 +200,6 @@ fn what_cannot_be_honoured_refuses_its_source_alone() {
         (random("[plugin_config.background]"), "plugin_config.background: background sending"),
         (random("[transforms.avro_convert]"), "the transform avro_convert is not available"),
         (random("partition_id = 1"), "a fixed partition"),
-        (format!("exactly_once = true\n{}", random("")), "1:1: exactly_once"),
         (random("").replace("enabled = true", ""), "enabled: the key is missing"),
         (plugin("iggy", &format!("{mirror}include_user_headers = false")), "user headers"),
     ] {
@@ -511,4 +510,10 @@ fn a_mirror_with_a_route_is_a_routed_mirror() {
     let config = with(&plugin("iggy", keys)).config();
     let source = config.routed.iter().find(|it| it.mirror().is_some()).expect("a routed mirror");
     assert_eq!(source.delivery.literals(), [crate::batch::TopicName::new("s", "w")]);
+}
+
+#[test]
+fn exactly_once_is_taken_over() {
+    let text = format!("exactly_once = true\n{}", connector("x", RANDOM, ""));
+    assert_source(&Setup::default().file("c/x.toml", &text), "exactly_once = true");
 }

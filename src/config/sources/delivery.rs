@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use twox_hash::XxHash3_64;
+
 use super::{
     SourceTable, check_retry_order, policy, read_batch_bytes, read_cluster_key,
     read_on_corrupt_state,
@@ -22,6 +24,20 @@ const REQUIRE_DURABLE: [(&str, RequireDurable); 3] = [
     ("warn", RequireDurable::Warn),
     ("refuse", RequireDurable::Refuse),
     ("off", RequireDurable::Off),
+];
+/// The kinds that read the same messages again after a crash, and can tell any two apart.
+const REPLAYABLE: [&str; 6] =
+    ["postgres_cdc", "postgres_poll", "file", super::iggy_routed::KIND, "plugin", "random"];
+/// The keys that decide how the rows of a transaction are numbered.
+const NUMBERING: [&str; 8] = [
+    "slot",
+    "streaming",
+    "binary",
+    "publication",
+    "decoder",
+    "tables",
+    "capture_operations",
+    "message_prefixes",
 ];
 
 /// Reads the shared keys, and refuses any key that the source's kind does not have.
@@ -90,9 +106,33 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         by_prefix: Vec::new(),
         dialect: Dialect::Own,
         has_imported_slot: false,
+        exactly_once: read_exactly_once(table),
         tests: Vec::new(),
         key: key.into(),
         to: to?.1?,
         routing: routing?,
     })
+}
+
+/// See [`DeliveryPlan::exactly_once`].
+fn read_exactly_once(table: &SourceTable<'_>) -> Option<u64> {
+    let SourceTable { section, kind, .. } = *table;
+    if !section.boolean_or("exactly_once", false) {
+        return None;
+    }
+    if !REPLAYABLE.contains(&kind) {
+        let seen = format!("a source of kind {kind:?} cannot tell a repeat from a new message");
+        let expected = "a capture, a Postgres poller, files, a routed mirror or a plug-in";
+        let advice = "remove the key, and have consumers drop repeats";
+        section.fail("exactly_once", words(seen, expected, advice));
+    }
+    let mut scope = XxHash3_64::oneshot(kind.as_bytes());
+    for value in NUMBERING.iter().filter_map(|key| section.value(key)).map(|it| it.get_ref()) {
+        let items = value.as_array().into_iter().flat_map(|all| all.iter().map(|it| it.get_ref()));
+        let flag = value.as_bool().map(|is_on| if is_on { "true" } else { "false" });
+        for text in items.chain([value]).filter_map(|it| it.as_str()).chain(flag) {
+            scope = XxHash3_64::oneshot_with_seed(scope, text.as_bytes());
+        }
+    }
+    Some(scope)
 }

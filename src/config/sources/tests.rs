@@ -102,3 +102,21 @@ fn a_random_source_may_not_write_to_the_topic_of_a_mirror() {
     let error = parse(&format!("{BOUND}{mirror}")).unwrap_err();
     assert!(error.contains("sources.load: ") && error.contains("already writes to s/t"), "{error}");
 }
+
+#[test]
+fn exactly_once_is_off_by_default_and_refused_where_it_cannot_hold() {
+    assert_eq!(random("").0.exactly_once, None);
+    assert!(random("exactly_once = true").0.exactly_once.is_some());
+    let scope = |keys: &str| {
+        let source = "[sources.c]\nkind = 'postgres_cdc'\nto = 'b'\nexactly_once = true\n\
+                      connection = 'postgresql://u@db/shop'\ntables = ['public.t']";
+        let config = parse(&format!("{BOUND}{source}\nstream = 'c'\ntopic = 'c'\n{keys}")).unwrap();
+        config.routed.iter().find_map(|it| it.delivery.exactly_once).unwrap()
+    };
+    assert_eq!(scope(""), scope("retry_interval = '2s'"));
+    assert_ne!(scope(""), scope("publication = 'other'"));
+    let hooks =
+        format!("{BOUND}[sources.h]\nkind = 'http'\nto = 'b'\nexactly_once = true\n{BOUND}");
+    let error = parse(&hooks).unwrap_err();
+    assert!(error.contains("\"http\" cannot tell a repeat from a new message"), "{error}");
+}

@@ -8,6 +8,7 @@
 //! A destination that fails, is refused or cannot be created keeps its messages in order, while the
 //! other destinations continue.
 
+pub(crate) mod exactly_once;
 mod notices;
 mod refresh;
 pub(super) mod refused;
@@ -21,6 +22,7 @@ mod topics;
 use std::ops::Range;
 use std::sync::Arc;
 
+use self::exactly_once::ExactlyOnce;
 pub use self::notices::Notice;
 use self::notices::NoticeLog;
 use self::refused::RefusedRows;
@@ -40,9 +42,9 @@ use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, c
 use super::transform::Scratch;
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, KeyEncoding};
+use crate::iggy_wire::Reply;
 use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::{Reply, Request, SendTo};
 use crate::status::outcomes::{Outcome, Outcomes};
 use crate::time::Millis;
 
@@ -57,6 +59,8 @@ pub struct Producer {
     pub(super) groups: Groups,
     pub(super) queues: PartitionQueues,
     lookups: TopicLookups,
+    /// Set by the feed, which saves its state.
+    pub(crate) once: Option<Box<ExactlyOnce>>,
     log: NoticeLog,
     pub(super) scratch: Scratch,
     acked_messages: u64,
@@ -84,6 +88,7 @@ impl Producer {
             groups: Groups::new(max_bytes, concurrent == 1),
             queues: PartitionQueues::new(options),
             lookups: TopicLookups::new(plan.clone()),
+            once: None,
             log: NoticeLog::default(),
             outcomes: Outcomes::default(),
             refused: RefusedRows::default(),
@@ -243,6 +248,7 @@ impl Producer {
     /// A connection to the destination was lost, perhaps in a crash of the server.
     pub(crate) fn handle_disconnect(&mut self) {
         self.queues.handle_disconnect();
+        self.once.iter_mut().for_each(|once| once.handle_disconnect());
     }
 
     /// The queue whose partition the outstanding poll reads.
@@ -263,17 +269,11 @@ impl Producer {
     /// The next request that is due. Call this only when a connection is available.
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
         self.settle_outside(now);
-        let (lookups, mut cx) = self.lookups(now);
-        lookups.poll_request(&mut cx).or_else(|| {
-            let send = self.queues.next(now, &mut self.table)?;
-            let topic = &self.table.at(send.dest).topic;
-            let request = Request::Send {
-                stream: topic.stream.clone(),
-                topic: topic.topic.clone(),
-                to: SendTo::Partition(send.partition),
-                record: send.relay,
-            };
-            Some(ProducerRequest { token: Token::Send(send.lane), request, suspect: send.suspect })
+        let Producer { lookups, table, queues, log, once, .. } = self;
+        let cx = &mut LookupCtx { now, table, queues, log };
+        lookups.poll_request(cx).or_else(|| match once {
+            Some(once) => once.poll_request(cx, &mut lookups.refresh),
+            None => Some(ProducerRequest::of_send(cx.queues.next(now, cx.table)?, cx.table)),
         })
     }
 
@@ -285,6 +285,11 @@ impl Producer {
         answer: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) {
+        let Producer { lookups, table, queues, log, once, .. } = self;
+        let (cx, tokens) = (&mut LookupCtx { now, table, queues, log }, &mut lookups.refresh);
+        if once.as_mut().is_some_and(|once| once.handle_reply(cx, tokens, token, &answer)) {
+            return;
+        }
         match token {
             Token::Ensure(dest) => {
                 let (lookups, mut cx) = self.lookups(now);

@@ -114,6 +114,15 @@ impl Refresh {
         self.outstanding.contains(&dest)
     }
 
+    /// Lends a destination's token to a request whose reply does not come here.
+    pub fn claim(&mut self, dest: DestId) {
+        self.outstanding.insert(dest);
+    }
+
+    pub fn release(&mut self, dest: DestId) {
+        self.outstanding.remove(&dest);
+    }
+
     pub fn handle_reply(
         &mut self,
         cx: &mut LookupCtx<'_>,

@@ -1,9 +1,10 @@
 //! The producer's requests, and the reply that it expects to a send.
 
+use crate::batch::TopicName;
 use crate::fanout::Failure;
-use crate::fanout::destinations::DestId;
-use crate::fanout::queues::QueueId;
-use crate::iggy_wire::{Reply, Request};
+use crate::fanout::destinations::{DestId, Destinations};
+use crate::fanout::queues::{QueueId, Send};
+use crate::iggy_wire::{Reply, Request, SendTo};
 
 /// Matches a reply to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +24,15 @@ pub struct ProducerRequest {
     pub request: Request,
     /// The destination has failed recently, and a timeout would hurt others on the connection.
     pub suspect: bool,
+}
+
+impl ProducerRequest {
+    pub(super) fn of_send(send: Send, table: &Destinations) -> ProducerRequest {
+        let TopicName { stream, topic } = table.at(send.dest).topic.clone();
+        let (to, record) = (SendTo::Partition(send.partition), send.relay);
+        let request = Request::Send { stream, topic, to, record };
+        ProducerRequest { token: Token::Send(send.lane), request, suspect: send.suspect }
+    }
 }
 
 pub(super) fn confirmed_offset(reply: Result<Reply, Failure>) -> Result<u64, Failure> {

@@ -157,7 +157,8 @@ impl<'a> DestinationView<'a> {
                 if record.is_volatile {
                     return waits.then_some("not_durable");
                 }
-                let failing = record.facts.is_none() && record.last_error.is_some();
+                let failing = record.facts.is_none() && record.last_error.is_some()
+                    || record.is_held && record.is_denied();
                 (waits && failing).then_some("waiting_destination")
             }
         }

@@ -11,7 +11,7 @@ use crate::fanout::admission::dead_letter_headers;
 use crate::fanout::fixture::{plan, routed, row};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
-use crate::iggy_wire::{OptionInfo, Relay, TopicInfo, TopicOption};
+use crate::iggy_wire::{OptionInfo, Relay, Request, SendTo, TopicInfo, TopicOption};
 use std::time::Duration;
 
 const COLUMNS: [(&str, bool); 3] = [("topic", false), ("stream", false), ("user", true)];

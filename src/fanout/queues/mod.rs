@@ -270,6 +270,27 @@ impl PartitionQueues {
         Some((dest, opened))
     }
 
+    /// The batch and the message count of each group in a queue's outstanding send.
+    pub(crate) fn parts(&self, id: QueueId) -> Vec<(u64, u32)> {
+        let sealed = self.scheduler.all()[id.0 as usize].sealed.iter();
+        sealed.flat_map(|it| it.batches.iter().copied().zip(it.counts.iter().copied())).collect()
+    }
+
+    /// Takes back a send that was not made. The messages that `has` marks count as delivered.
+    pub(crate) fn take_back(
+        &mut self,
+        now: Millis,
+        table: &mut Destinations,
+        id: QueueId,
+        has: &[bool],
+    ) {
+        let sealed = self.end_send(id);
+        let (Some(sealed), Some(queue)) = (sealed, self.scheduler.queue_mut(id)) else { return };
+        let dest = queue.dest;
+        split::omit(queue, &mut self.ledger, sealed, has, (now, &mut table.at_mut(dest).breaker));
+        self.refresh(now, table, dest);
+    }
+
     /// The destination accepts no connections, so the size of the lost sends was not at fault.
     pub(crate) fn handle_outage(&mut self) {
         self.limit.handle_outage();

@@ -115,7 +115,7 @@ impl Scheduler {
     /// When a queue can send, and the order of its first group.
     fn next_send(&self, now: Millis, table: &Destinations, queue: &Queue) -> Option<(Millis, u64)> {
         let record = table.at(queue.dest);
-        let order = queue.next_order().filter(|_| !queue.outstanding)?;
+        let order = queue.next_order().filter(|_| !queue.outstanding && !record.is_held)?;
         let count = record.live_partitions()?;
         if queue.target(count, self.by_id).is_none() || self.must_yield(queue, count) {
             return None;

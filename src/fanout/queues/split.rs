@@ -3,10 +3,13 @@
 
 use super::ledger::Ledger;
 use super::queue::{Item, Queue, Sealed};
+use crate::fanout::breaker::Breaker;
 use crate::fanout::group::Content;
+use crate::fanout::send_limit::Resets;
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Record, Verify, scan};
+use crate::time::Millis;
 
 /// With the default batch size, a group above this many bytes contains a large message.
 const LARGE_GROUP: usize = 4 << 20;
@@ -25,7 +28,7 @@ pub(super) fn has_large_message(queue: &Queue) -> bool {
 #[cold]
 pub(super) fn fit_head(queue: &mut Queue, ledger: &mut Ledger, most: usize) {
     let is_large = |sealed: &&Sealed| sealed.relay.len() > most && sealed.relay.count() > 1;
-    if let Some(groups) = queue.sealed.as_ref().filter(is_large).and_then(unseal)
+    if let Some(groups) = queue.sealed.as_ref().filter(is_large).and_then(|it| unseal(it, &[]))
         && let Some(sealed) = queue.sealed.take()
     {
         replace(queue, ledger, groups, sealed.cost, &sealed.batches);
@@ -36,6 +39,26 @@ pub(super) fn fit_head(queue: &mut Queue, ledger: &mut Ledger, most: usize) {
     {
         replace(queue, ledger, parts, whole.cost(), &[whole.batch]);
     }
+}
+
+/// Puts a record that was not sent back into its queue, without the `omitted` messages. Those have
+/// reached the destination, which therefore works.
+pub(super) fn omit(
+    queue: &mut Queue,
+    ledger: &mut Ledger,
+    sealed: Sealed,
+    omitted: &[bool],
+    (now, breaker): (Millis, &mut Breaker),
+) {
+    let Some(groups) = omitted.contains(&true).then(|| unseal(&sealed, omitted)).flatten() else {
+        breaker.undecided(now);
+        queue.sealed = Some(sealed);
+        return;
+    };
+    breaker.succeeded();
+    queue.reset_backoff();
+    queue.resets = Resets::default();
+    replace(queue, ledger, groups, sealed.cost, &sealed.batches);
 }
 
 /// Puts `parts` at the front of the queue, in place of groups of these batches and this cost.
@@ -50,19 +73,20 @@ fn replace(queue: &mut Queue, ledger: &mut Ledger, parts: Vec<Item>, cost: usize
     batches.iter().for_each(|batch| ledger.finish(*batch));
 }
 
-/// The groups that were merged into a record.
-fn unseal(sealed: &Sealed) -> Option<Vec<Item>> {
+/// The groups that were merged into a record, without the `omitted` messages.
+fn unseal(sealed: &Sealed, omitted: &[bool]) -> Option<Vec<Item>> {
     let records = scan(&sealed.relay.stored(0, 0, 0), Verify::FramingOnly).ok()?;
-    let mut messages = records.iter().flat_map(Record::messages);
-    let group = |(&batch, &count): (&u64, &u32)| {
-        let mut group = BatchBuilder::default();
-        for message in messages.by_ref().take(count as usize) {
+    let mut messages = records.iter().flat_map(Record::messages).enumerate();
+    let mut groups = Vec::new();
+    for (&batch, &count) in sealed.batches.iter().zip(&sealed.counts) {
+        let (mut group, all) = (BatchBuilder::default(), messages.by_ref().take(count as usize));
+        for (_, message) in all.filter(|(at, _)| omitted.get(*at) != Some(&true)) {
             let body = copy_of(message.payload, message.user_headers);
             group.add(message.id, message.origin_timestamp, usize::MAX, body).ok()?;
         }
-        Some(item(sealed.order, batch, group))
-    };
-    sealed.batches.iter().zip(&sealed.counts).map(group).collect()
+        groups.extend((!group.is_empty()).then(|| item(sealed.order, batch, group)));
+    }
+    Some(groups)
 }
 
 /// The parts of a group above `most` bytes.

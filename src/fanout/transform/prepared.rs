@@ -7,6 +7,7 @@ use super::{Outcome, Scratch};
 use crate::config::Transform;
 use crate::fanout::naming::{Named, Stripped};
 use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::frame::MAX_REQUEST;
@@ -130,6 +131,12 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
 
     fn identity(&mut self) -> (u128, u64) {
         self.message.row.identity()
+    }
+
+    /// Messages that the transforms make of one differ in their ids, and so in their positions.
+    fn position(&mut self) -> Position {
+        let difference = self.identity().0 ^ self.message.row.identity().0;
+        self.message.row.position().mixed(difference)
     }
 
     fn payload(&self) -> Option<&[u8]> {

@@ -21,6 +21,8 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use twox_hash::{XxHash3_64, XxHash3_128};
+
 use self::advice::describe_hole;
 use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
@@ -35,6 +37,7 @@ use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::batch::TopicName;
 use crate::config::{RoutedMirrorPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::stamp;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
@@ -361,6 +364,14 @@ impl Message for Copied<'_> {
 
     fn identity(&mut self) -> (u128, u64) {
         (self.view.id, self.view.origin_timestamp)
+    }
+
+    /// Upstream ids may be 0, or repeat.
+    fn position(&mut self) -> stamp::Position {
+        let names = [&*self.topic.stream, &*self.topic.topic, self.key];
+        let hash = |seed, name: &&str| XxHash3_64::oneshot_with_seed(seed, name.as_bytes());
+        let (seed, offset) = (names.iter().fold(0, hash), self.view.offset.to_le_bytes());
+        stamp::Position::stable(XxHash3_128::oneshot_with_seed(seed, &offset) ^ self.view.id)
     }
 
     fn payload(&self) -> Option<&[u8]> {

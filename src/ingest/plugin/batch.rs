@@ -9,7 +9,7 @@ use super::{Position, wire};
 use crate::batch::{TopicName, Uuid};
 use crate::config::KeyEncoding;
 use crate::fanout::route::Columns;
-use crate::fanout::writer;
+use crate::fanout::{stamp, writer};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::io::SourceCtx;
 use crate::ingest::source::BatchId;
@@ -72,7 +72,9 @@ impl Batch {
                 let name = TopicName::new(&to.stream, &to.topic);
                 cx.batch.bind_own(&name, key.as_ref().map(|(encoding, _)| *encoding))
             });
-            let outgoing = Outgoing { message, key: key.map(|(_, text)| text), at };
+            let number = self.end.messages - self.messages.len() as u64 - 1;
+            let place = (self.end.seed.unwrap_or(0), number);
+            let outgoing = Outgoing { message, key: key.map(|(_, text)| text), at, place };
             let Ok(()) = cx.batch.append(own.as_ref().unwrap_or(&usual), outgoing);
             if cx.batch.should_yield() {
                 return;
@@ -109,6 +111,8 @@ struct Outgoing {
     message: Message,
     key: Option<Vec<u8>>,
     at: u64,
+    /// The source's seed, and the number of the message.
+    place: (u64, u64),
 }
 
 impl Columns for Outgoing {
@@ -122,6 +126,13 @@ impl writer::Message for Outgoing {
 
     fn identity(&mut self) -> (u128, u64) {
         (self.message.id.unwrap_or(0), self.at)
+    }
+
+    /// The plug-in's own id may name a row, or repeat.
+    fn position(&mut self) -> stamp::Position {
+        let ((seed, number), id) = (self.place, self.message.id.unwrap_or(0));
+        let seed = XxHash3_64::oneshot_with_seed(seed, &id.to_le_bytes());
+        stamp::Position::stable(derive_id(seed, number, &self.message.payload))
     }
 
     fn payload(&self) -> Option<&[u8]> {

@@ -29,6 +29,7 @@ use super::source::{
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::budget::FEED_SHARE;
 use crate::config::{Abi, DeliveryPlan, PluginPlan, SourceMode};
+use crate::fanout::destinations::DestId;
 use crate::pg_wire::Lsn;
 use crate::plugin_abi::{Message, Mode, Reply};
 use crate::statefile::routed::Checkpoint;
@@ -97,6 +98,8 @@ pub(crate) struct Plugin {
     phase: Phase,
     session: Session,
     acked: Position,
+    /// `acked` covers the feed's batches below this one.
+    covered: BatchId,
     /// The number of batches on disk.
     durable: u64,
     /// The last poll's result, until it is committed.
@@ -124,6 +127,7 @@ impl Plugin {
             mode: SourceMode::Opaque,
             phase: Phase::Closed,
             session: 0,
+            covered: 0,
             durable: acked.batches,
             acked,
             batch: None,
@@ -384,7 +388,12 @@ impl Source for Plugin {
             && batch.last.is_some_and(|last| last < below)
         {
             (self.acked, batch.is_acked) = (batch.end.clone(), true);
+            self.covered = below;
         }
+    }
+
+    fn covered(&self, _: BatchId, _: DestId) -> BatchId {
+        self.covered
     }
 
     fn checkpoint(&mut self) -> Checkpoint {

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use twox_hash::XxHash3_128;
+
 use super::catalog::Layout;
 use super::key::{RowIds, texts};
 use crate::config::{PollPlan, Tables};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::postgres_cdc::columns::labels::Labels;
@@ -289,6 +292,12 @@ impl Message for RowMessage<'_> {
     #[inline(always)]
     fn identity(&mut self) -> (u128, u64) {
         (self.id, self.row.tx.commit_time_us.cast_unsigned())
+    }
+
+    /// An update can keep the key and the tracking value, and with them the id.
+    fn position(&mut self) -> Position {
+        let values = self.row.new.map_or(&[][..], |tuple| tuple.wire());
+        Position::stable(self.id ^ XxHash3_128::oneshot(values))
     }
 
     #[inline(always)]

@@ -54,6 +54,7 @@ use super::source::{
 };
 use crate::batch::FeedId;
 use crate::config::{MAX_POLLED_TABLES, PollPlan, SourceMode, TableName};
+use crate::fanout::destinations::DestId;
 use crate::pg_wire::frame::{HEADER, Messages};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{ServerError, data_row};
@@ -480,6 +481,11 @@ impl Source for PostgresPoll {
             table.progress.cursor.ack(below);
             table.take_acked(|_| below);
         }
+    }
+
+    fn covered(&self, acked: BatchId, dest: DestId) -> BatchId {
+        let oldest = self.tables.iter().filter_map(|table| table.unacked.oldest(dest)).min();
+        if self.plan.is_destructive() { oldest.unwrap_or(BatchId::MAX) } else { acked }
     }
 
     fn checkpoint(&mut self) -> Checkpoint {

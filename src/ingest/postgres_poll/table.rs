@@ -443,6 +443,7 @@ impl Table {
             (self.pass, self.has_sent) = (Some(self.pass.unwrap_or(0) + 1), true);
             if is_destructive {
                 let dest = batch.destination_since(before);
+                unacked.has_split_row |= batch.producer().open_messages() > before + 1;
                 unacked.push(dest, batch.producer().batches(), id, version);
             }
         }

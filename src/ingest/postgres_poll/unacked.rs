@@ -32,6 +32,8 @@ struct Queue {
 pub(super) struct Unacked {
     /// The rows of one destination may pass those of another.
     pub may_defer: bool,
+    /// A row has become several messages. It is queued for only one of their destinations.
+    pub has_split_row: bool,
     /// No queue is empty. `None` has the rows that admission has dropped.
     queues: BTreeMap<Option<DestId>, Queue>,
     /// The bytes of the queues, apart from those of failing destinations if `may_defer`.
@@ -86,6 +88,15 @@ impl Unacked {
         queue.groups.push_back(group);
         queue.bytes += version.len();
         self.bytes += version.len();
+    }
+
+    /// The oldest batch with rows for this destination.
+    pub fn oldest(&self, dest: DestId) -> Option<BatchId> {
+        let batch = |queue: &Queue| Some(queue.groups.front()?.batch);
+        match self.has_split_row {
+            true => self.queues.values().filter_map(batch).min(),
+            false => self.queues.get(&Some(dest)).and_then(batch),
+        }
     }
 
     /// Offers the versions of the acked rows to `take`, and keeps those that it refuses.

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::node_conns::{NodeConns, Wanted};
+use super::nodes::Nodes;
 use super::quarantine::NodeQuarantine;
 use super::quorum;
 use super::rotation::{Dialer, Rotation};
@@ -94,6 +95,14 @@ impl LeaderCache {
     pub fn trusts(&self, ctx: &Ctx<'_>, conn: ConnId) -> bool {
         let unconfigured = ctx.conns.slot(conn).guest();
         unconfigured.is_none_or(|node| self.probes.get(node).is_some_and(|probe| probe.passed))
+    }
+
+    /// Whether the cluster has several nodes, or has not told yet. Asks once on each connection.
+    pub fn may_have_several(&self, ctx: &mut Ctx<'_>, conn: ConnId) -> bool {
+        if ctx.conns.takes_roster(conn) {
+            self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
+        }
+        ctx.conns.nodes(conn).is_none_or(Nodes::are_several)
     }
 
     /// Learns from a reply whether its node leads. Returns a log line if the target moves on.

@@ -84,7 +84,10 @@ impl AnyFeed {
     pub fn write_entry(&mut self, mirrors: &mut Vec<FeedState>, routed: &mut Vec<RoutedState>) {
         match self {
             AnyFeed::Mirror(feed) => mirrors.extend(feed.entry().cloned()),
-            AnyFeed::Routed(feed) => routed.extend(feed.entry()),
+            AnyFeed::Routed(feed) => {
+                routed.extend(feed.entry());
+                routed.extend(feed.offsets());
+            }
         }
     }
 

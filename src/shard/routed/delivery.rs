@@ -2,17 +2,24 @@
 //! the counters and the condition that are saved or shown. It never calls the source.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::offsets;
 use super::sender::{self, Sender};
 use crate::commit::barrier::Barrier;
 use crate::config::DeliveryPlan;
+use crate::fanout::producer::exactly_once::{ExactlyOnce, Offsets};
 use crate::fanout::producer::{Notice, Producer, Token};
 use crate::iggy_wire::Reply;
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnError, ConnId, Failure, Output, ToControl};
 use crate::shard::pipeline::context::Ctx;
-use crate::statefile::routed::{DeliveryState, record_destination};
+use crate::statefile::routed::{DeliveryState, RoutedState, record_destination};
+use crate::status::reason;
 use crate::time::Millis;
+
+/// How long status shows that messages may have been repeated.
+const DOUBT_SHOWN: Duration = Duration::from_secs(3600);
 
 /// Everything between a sealed batch and its ack.
 pub(super) struct Delivery {
@@ -24,6 +31,10 @@ pub(super) struct Delivery {
     /// The source has a position, so the feed has an entry in the state file.
     has_entry: bool,
     last_error: String,
+    /// Nothing is sent until this generation is on disk.
+    awaited_save: Option<u64>,
+    /// The latest reason for possible repeats, and its time.
+    doubt: Option<(Millis, String)>,
 }
 
 impl Delivery {
@@ -44,6 +55,54 @@ impl Delivery {
             state: saved.unwrap_or_default(),
             sender,
             last_error: String::new(),
+            awaited_save: None,
+            doubt: None,
+        }
+    }
+
+    /// Starts `exactly_once` if the plan has it, from the saved `entry` if that still applies.
+    pub fn restore_offsets(&mut self, ctx: &mut Ctx<'_>, entry: Option<&RoutedState>) {
+        let saved =
+            entry.filter(|_| self.has_entry).and_then(|it| offsets::decode(it, &self.state));
+        let Some(scope) = self.plan.exactly_once else {
+            // The offsets would not account for what is sent without the key.
+            self.awaited_save = saved.map(|_| self.save_now(ctx));
+            return;
+        };
+        let offsets = match saved.filter(|(saved, _)| *saved == scope) {
+            Some((_, offsets)) => offsets,
+            None => {
+                if self.has_entry && !self.state.clean_stop {
+                    let why = "the last run had other settings, and no orderly stop";
+                    self.report_doubt(ctx, why.to_owned());
+                }
+                Offsets { tag: ctx.rng.u64(..), ..Offsets::default() }
+            }
+        };
+        self.producer.once = Some(Box::new(ExactlyOnce::new(ctx.now.mono, offsets)));
+    }
+
+    /// A save begins. Returns the entry of `exactly_once`.
+    pub fn offsets(&mut self) -> Option<RoutedState> {
+        let once = self.producer.once.as_mut().filter(|_| self.has_entry)?;
+        let saved = once.begin_save(self.state.clean_stop);
+        Some(offsets::encode(self.plan.exactly_once?, &saved, &self.state))
+    }
+
+    /// Why messages may have been repeated lately.
+    pub fn doubt(&self, now: Millis) -> Option<&str> {
+        let recent = self.doubt.as_ref().filter(|(at, _)| now.since(*at) < DOUBT_SHOWN);
+        recent.map(|(_, why)| why.as_str())
+    }
+
+    /// The source's position may move back.
+    pub fn begin_epoch(&mut self, ctx: &mut Ctx<'_>) {
+        self.state.epoch += 1;
+        self.state.counters.resets += 1;
+        let batches = self.producer.batches() + u64::from(self.producer.open_messages() > 0);
+        let is_pending = !self.producer.is_empty();
+        if let Some(once) = &mut self.producer.once {
+            once.renew(ctx.rng.u64(..), batches, is_pending);
         }
     }
 
@@ -71,7 +130,8 @@ impl Delivery {
 
     /// When the next request is due. Without a connection, an overdue one waits for the dial.
     pub fn wake_at(&self, now: Millis) -> Option<Millis> {
-        self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none())
+        let due = self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none());
+        due.into_iter().chain(self.producer.once.as_ref().and_then(|once| once.wake_at(now))).min()
     }
 
     /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.
@@ -79,7 +139,31 @@ impl Delivery {
         self.producer.is_warm(ctx.now.mono);
         self.producer.handle_timeout(ctx.now.mono);
         self.log_notices(ctx);
-        self.sender.send(ctx, &mut self.producer, may_send && !ctx.lane.failing());
+        self.awaited_save.take_if(|generation| ctx.lane.reached(*generation));
+        let may_send = may_send && !ctx.lane.failing() && self.awaited_save.is_none();
+        self.sender.send(ctx, &mut self.producer, may_send);
+        self.follow_exactly_once(ctx);
+    }
+
+    /// Carries out what `exactly_once` has decided.
+    fn follow_exactly_once(&mut self, ctx: &mut Ctx<'_>) {
+        let batches = self.producer.batches();
+        let Some(once) = &mut self.producer.once else { return };
+        once.handle_timeout(ctx.now.mono, self.barrier.acked(), batches);
+        let (skipped, mut doubts) = (once.take_skipped(), once.take_doubts());
+        if once.take_save_request() && (self.has_entry || batches > 0) {
+            self.save_now(ctx);
+        }
+        self.state.counters.messages += skipped.unwrap_or(0);
+        // No ack follows that would bring the next turn.
+        ctx.wake(skipped.map(|_| ctx.now.mono));
+        doubts.dedup();
+        doubts.into_iter().for_each(|why| self.report_doubt(ctx, why));
+    }
+
+    fn report_doubt(&mut self, ctx: &mut Ctx<'_>, why: String) {
+        self.log(ctx, true, format!("{}: {why}", reason::POSSIBLE_REPEATS.code));
+        self.doubt = Some((ctx.now.mono, why));
     }
 
     pub fn handle_reply(
@@ -136,6 +220,7 @@ impl Delivery {
         let last = self.producer.close(ctx.now.mono);
         self.producer.abandon(ctx.now.mono, last);
         self.barrier.discard();
+        self.producer.once.iter_mut().for_each(|once| once.rewind());
     }
 
     /// The entry has changed: the lane's next save includes it.

@@ -24,6 +24,8 @@ pub(super) struct Health<'a> {
     /// Since when no connection to the destination is up.
     pub down_since: Option<Millis>,
     pub unreachable: Option<&'a ConnError>,
+    /// Why `exactly_once` may have repeated messages lately.
+    pub doubt: Option<&'a str>,
     pub last_error: &'a str,
 }
 
@@ -41,7 +43,11 @@ impl Health<'_> {
         };
         let Some((since, reason, detail)) = stall else {
             let limit = || self.producer.send_limit(now.mono);
-            return reported.clone().or_note(reason::SEND_LIMITED, limit);
+            let doubt = || self.doubt.map(str::to_owned);
+            return reported
+                .clone()
+                .or_note(reason::POSSIBLE_REPEATS, doubt)
+                .or_note(reason::SEND_LIMITED, limit);
         };
         let micros = u64::try_from(now.mono.since(since).as_micros()).unwrap_or(0);
         Condition { since: now.wall.0.saturating_sub(micros), ..condition(reason, detail, now) }

@@ -12,6 +12,7 @@
 mod delivery;
 mod health;
 mod memory;
+mod offsets;
 mod runner;
 mod sender;
 mod sizing;
@@ -50,6 +51,8 @@ pub(crate) struct RoutedSpec {
     pub source: Box<dyn Source>,
     /// The feed's part of the newest saved entry, or `None` at the first start.
     pub saved: Option<DeliveryState>,
+    /// The entry that `exactly_once` has saved.
+    pub offsets: Option<RoutedState>,
     /// Entries of earlier configurations of this source, which every save keeps.
     pub carried: Vec<RoutedState>,
     /// The highest generation in the source's files. Saves continue above it (I4).
@@ -92,12 +95,13 @@ pub(crate) struct RoutedFeed {
 
 impl RoutedFeed {
     pub fn new(spec: RoutedSpec, ctx: &mut Ctx<'_>) -> RoutedFeed {
-        let RoutedSpec { id, plan, source, saved, .. } = spec;
+        let RoutedSpec { id, plan, source, saved, offsets, .. } = spec;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
         let policy = CommitPolicy::new(source.mode(), &plan);
         let (key, cluster) = (plan.key.clone(), plan.to.clone());
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
-        let delivery = Delivery::new(ctx, plan, dialer, saved);
+        let mut delivery = Delivery::new(ctx, plan, dialer, saved);
+        delivery.restore_offsets(ctx, offsets.as_ref());
         RoutedFeed {
             id,
             stage: Stage::Backoff { until: ctx.now.mono },
@@ -238,8 +242,15 @@ impl RoutedFeed {
         delivery.has_entry().then(entry)
     }
 
+    /// The entry of `exactly_once` that goes with [`RoutedFeed::entry`].
+    pub fn offsets(&mut self) -> Option<RoutedState> {
+        self.runner.cover();
+        self.runner.delivery.offsets()
+    }
+
     /// The save that began last is on disk.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.delivery.producer.once.iter_mut().for_each(|once| once.handle_saved());
         if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
             self.runner.stages.save.add(took);
             self.runner.source.saved();
@@ -273,6 +284,7 @@ impl RoutedFeed {
             starved_since,
             down_since: delivery.down_since(),
             unreachable,
+            doubt: delivery.doubt(now.mono),
             last_error,
         };
         RoutedSnapshot {
@@ -452,7 +464,7 @@ impl RoutedFeed {
         if !delivery.has_entry() {
             return self.close(ctx);
         }
-        if delivery.producer.is_half_done() {
+        if delivery.producer.is_half_done() && delivery.producer.once.is_none() {
             let text =
                 "not every batch was finished: the next start repeats messages, under their ids";
             delivery.log(ctx, true, text.to_owned());

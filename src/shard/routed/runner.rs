@@ -285,8 +285,17 @@ impl Runner {
 
     /// Discards every batch that is not acked; the source reads those messages again.
     pub fn rewind(&mut self, ctx: &mut Ctx<'_>) {
+        self.cover();
         self.call(ctx, |source, cx| source.rewind(cx));
         self.delivery.discard(ctx);
+    }
+
+    /// Tells `exactly_once` which messages the source would not read again.
+    pub fn cover(&mut self) {
+        let acked = self.delivery.barrier.acked();
+        if let Some(once) = &mut self.delivery.producer.once {
+            once.cover(|dest| self.source.covered(acked, dest));
+        }
     }
 
     /// Passes an operator's abandon command to the source.
@@ -347,10 +356,13 @@ impl Runner {
                 self.backoff.reset();
             }
             Action::NewEpoch => {
-                delivery.state.epoch += 1;
-                delivery.state.counters.resets += 1;
+                self.cover();
+                self.delivery.begin_epoch(ctx);
             }
-            Action::Discard => delivery.discard(ctx),
+            Action::Discard => {
+                self.cover();
+                self.delivery.discard(ctx);
+            }
             Action::Abandon(through) => {
                 delivery.producer.abandon(ctx.now.mono, through);
                 self.advance(ctx);

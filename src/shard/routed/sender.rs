@@ -2,9 +2,10 @@
 
 use super::sizing::Sizing;
 use crate::batch::FeedId;
-use crate::config::DeliveryPlan;
+use crate::config::{DeliveryPlan, Settle};
 use crate::fanout::Failure as SendFailure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
+use crate::fanout::queues::QueueId;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::shard::cluster::leader_cache::LeaderCache;
@@ -29,6 +30,7 @@ pub(super) struct Sender {
     /// The reply limit of a poll for one message.
     poll_limit: u64,
     sizing: Sizing,
+    settle: Settle,
 }
 
 impl Sender {
@@ -42,6 +44,7 @@ impl Sender {
             no_primary: None,
             poll_limit: u64::from(plan.max_batch_bytes) + TOPIC_REPLY,
             sizing: Sizing::new(plan),
+            settle: plan.to.settle,
         }
     }
 
@@ -94,6 +97,9 @@ impl Sender {
         (self.down_since, self.unreachable) = (None, None);
         self.no_primary.take_if(|_| producer.is_empty());
         producer.set_bounds(self.sizing.bounds());
+        if let Some(once) = &mut producer.once {
+            once.set_settle(self.settle.among(self.leaders.may_have_several(ctx, fallback)));
+        }
         while may_send && let Some(next) = producer.next(ctx.now.mono) {
             if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request)
             {
@@ -101,7 +107,9 @@ impl Sender {
             }
             let limit = match next.token {
                 Token::Send(_) => RESERVE_LEAST,
-                Token::Ensure(_) if is_poll(&next) => self.poll_limit,
+                Token::Ensure(_) if is_poll(&next) => {
+                    read_back(producer, &next).map_or(self.poll_limit, |(_, limit)| limit)
+                }
                 Token::Ensure(_) => TOPIC_REPLY,
             };
             let wanted = match next.suspect {
@@ -122,7 +130,9 @@ impl Sender {
     /// address, because only those are trusted for a topic's identity.
     fn leader(&self, ctx: &Ctx<'_>, producer: &Producer, next: &ProducerRequest) -> Option<Token> {
         // A poll goes where the sends of its partition go.
-        let token = if is_poll(next) { Token::Send(producer.polled_queue()?) } else { next.token };
+        let polled =
+            || read_back(producer, next).map_or(producer.polled_queue(), |(queue, _)| queue);
+        let token = if is_poll(next) { Token::Send(polled()?) } else { next.token };
         let conns = self.leaders.conns(token)?;
         let is_trusted = conns.all().all(|conn| self.leaders.trusts(ctx, conn));
         let is_allowed = match (token, &next.request) {
@@ -142,6 +152,12 @@ impl Sender {
 
 fn is_poll(next: &ProducerRequest) -> bool {
     matches!(next.request, Request::Poll { .. })
+}
+
+/// The queue and the reply limit of a poll of `exactly_once`.
+fn read_back(producer: &Producer, next: &ProducerRequest) -> Option<(Option<QueueId>, u64)> {
+    let Token::Ensure(dest) = next.token else { return None };
+    producer.once.as_ref()?.polled(dest)
 }
 
 /// Whether a reply counts as an error of the feed.

@@ -164,7 +164,15 @@ impl Shard {
         let (id, plan) = (FeedId(0), DeliveryPlan::of(&plan.captures[0]));
         let (commits, cancelled) = Default::default();
         let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
-        let spec = RoutedSpec { id, plan, source, saved: None, carried: Vec::new(), generation: 0 };
+        let spec = RoutedSpec {
+            id,
+            plan,
+            source,
+            saved: None,
+            offsets: None,
+            carried: Vec::new(),
+            generation: 0,
+        };
         let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
         let inputs = vec![Input::AddRouted(Box::new(spec))];
         Shard {

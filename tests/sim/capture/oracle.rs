@@ -11,6 +11,7 @@ use crate::shard::snapshot::CaptureSnapshot;
 use crate::statefile::CaptureState;
 
 use super::policy::{Place, Policy};
+use crate::sim::exactly_once;
 use crate::sim::postgres::{Change, Op, Postgres};
 use crate::sim::scenario::WEST;
 use crate::sim::world::World;
@@ -210,6 +211,12 @@ impl Expected {
         assert!(reported <= self.lost_tails, "{} reports {reported} lost tails", policy.slot);
         let distinct = self.rows.iter().filter(|row| row.copies > 0 && !row.is_excused).count();
         let copies: u64 = self.rows.iter().map(|row| u64::from(row.copies)).sum();
+        for topic in policy.topics() {
+            exactly_once::judge(world, &policy.slot, (&policy.slot, topic), policy.partitions);
+        }
+        // After a doubt, a message that a replay leaves out may be counted again.
+        let is_doubted = world.exactly_once.as_ref().is_some_and(|it| it.has(&policy.slot));
+        let copies = if is_doubted { u64::MAX } else { copies };
         let counted = shown.counters.messages;
         assert!(
             (distinct as u64..=copies).contains(&counted),

@@ -14,6 +14,7 @@ use twox_hash::XxHash3_128;
 
 use crate::config::ColumnRules;
 use crate::fanout::route::Columns;
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
@@ -145,6 +146,10 @@ impl<M: Message> Message for Labelled<'_, M> {
     fn identity(&mut self) -> (u128, u64) {
         let (id, origin_us) = self.message.identity();
         (self.labels.id(self.row).unwrap_or(id), origin_us)
+    }
+
+    fn position(&mut self) -> Position {
+        self.message.position()
     }
 
     fn write_payload(

@@ -11,6 +11,7 @@ use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::postgres_cdc::columns::ColumnSelector;
@@ -426,6 +427,12 @@ impl Message for RowMessage<'_, '_, '_> {
     #[inline(always)]
     fn identity(&mut self) -> (u128, u64) {
         self.identity_with(0)
+    }
+
+    #[inline(always)]
+    fn position(&mut self) -> Position {
+        let (id, _) = self.identity();
+        if self.row.is_of_snapshot() { Position::unstable(id) } else { Position::stable(id) }
     }
 
     #[inline(always)]

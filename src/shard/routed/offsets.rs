@@ -1,0 +1,68 @@
+//! Saves the destination offsets of `exactly_once`, as an entry beside the source's own.
+//!
+//! Both entries are in one file, and in one record of a group. The offsets count only while they
+//! have the epoch and the sequence of the source's entry, so those that a release without the key
+//! has carried along are ignored.
+
+use crate::fanout::producer::exactly_once::Offsets;
+use crate::ingest::source::CheckpointFormat;
+use crate::statefile::routed::{DeliveryState, OFFSETS_KIND, RoutedState};
+
+const FORMAT: CheckpointFormat = CheckpointFormat { kind: OFFSETS_KIND, version: 1 };
+
+/// The entry that goes with `owner`. `scope` is the value of the plan's `exactly_once`.
+pub(super) fn encode(scope: u64, offsets: &Offsets, owner: &DeliveryState) -> RoutedState {
+    let DeliveryState { epoch, sequence, clean_stop, .. } = *owner;
+    let partitions: usize = offsets.starts.values().map(|starts| starts.len()).sum();
+    RoutedState {
+        delivery: DeliveryState { epoch, sequence, clean_stop, ..DeliveryState::default() },
+        checkpoint: FORMAT
+            .encode(&(scope, offsets), format!("partitions to read back: {partitions}")),
+    }
+}
+
+/// The scope and the offsets in `entry`, if they were saved with `owner` and can be read.
+pub(super) fn decode(entry: &RoutedState, owner: &DeliveryState) -> Option<(u64, Offsets)> {
+    let version = |state: &DeliveryState| (state.epoch, state.sequence);
+    FORMAT.decode(&entry.checkpoint).ok().filter(|_| version(&entry.delivery) == version(owner))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::coordination::Unit;
+    use crate::coordination::record::Record;
+    use crate::statefile::routed::Checkpoint;
+    use crate::statefile::{SourceState, StateFile};
+
+    const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.exactly_once");
+
+    fn offsets() -> Offsets {
+        let starts = [(5, [(0, Some(300)), (2, None)].into()), (6, [(1, Some(0))].into())].into();
+        Offsets { tag: 1 << 14, counted: 7, starts }
+    }
+
+    fn owner(epoch: u64, sequence: u64) -> DeliveryState {
+        DeliveryState { epoch, sequence, ..DeliveryState::default() }
+    }
+
+    #[test]
+    fn the_format_is_frozen_and_offsets_of_another_save_are_ignored() {
+        let entry = encode(1, &offsets(), &owner(2, 9));
+        let Checkpoint::Opaque(saved) = &entry.checkpoint else { panic!("{entry:?}") };
+        assert_eq!((&*saved.kind, saved.version, &*saved.bytes), ("exactly_once", 1, GOLDEN));
+        assert_eq!(decode(&entry, &owner(2, 9)), Some((1, offsets())));
+        assert_eq!(decode(&entry, &owner(2, 10)), None);
+        assert_eq!(decode(&entry, &owner(3, 9)), None);
+    }
+
+    #[test]
+    fn the_offsets_travel_in_the_record_of_a_group() {
+        let (source, feeds, captures) = ("shop".into(), Vec::new(), Vec::new());
+        let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
+        let unit = Unit::of_source(&state.source);
+        let file = Some(StateFile::new(state, [encode(1, &offsets(), &owner(0, 1))]));
+        let record = Record { file, ..Record::default() };
+        assert_eq!(Record::decode(&unit, &record.encode()), Ok(record));
+    }
+}
