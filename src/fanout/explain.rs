@@ -132,7 +132,9 @@ fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
         true => "a real message has a key, which stands for its file",
         false => "a real message has a key, which is the number of its upstream partition",
     };
-    let steps = [(plan.copies.len() > 1, topic), (plan.is_keyed, key)];
+    let filter = "the sample has no MQTT topic: a real message goes where its subscription says";
+    let has_filters = !plan.has_tables && !plan.by_prefix.is_empty();
+    let steps = [(plan.copies.len() > 1, topic), (plan.is_keyed, key), (has_filters, filter)];
     steps.into_iter().filter(|(applies, _)| *applies).map(|(_, step)| step.to_owned())
 }
 

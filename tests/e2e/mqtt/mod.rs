@@ -141,6 +141,9 @@ fn filters_choose_destinations_and_an_orderly_restart_repeats_nothing() {
         assert_eq!(rig.payloads_until("warm", "23"), ["kept", "21", "22", "23"]);
         assert_eq!(rig.payloads_until("t", "away"), ["zero", "two", "away"]);
         let (warm, others) = (rig.got("warm"), rig.got("t"));
+        let config = rig.home.config_file().display().to_string();
+        let explain = ["route", "explain", "--source", "m", "--payload", "1", "--config", &config];
+        assert!(rig.home.run(&explain).1.contains("where its subscription says"));
         assert_eq!(warm[1].text("mqtt.topic"), "s/1/temperature");
         assert_eq!(warm[1].text("mqtt.protocol"), protocol);
         let flags = |it: &Got| {
