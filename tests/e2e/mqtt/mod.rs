@@ -221,7 +221,8 @@ fn a_killed_broker_loses_the_session_and_that_is_a_recorded_gap() {
         rig.broker.kill();
         wait_for_reason(&daemon, "upstream_unreachable");
         rig.broker.start(OPEN);
-        wait_for_reason(&daemon, "session_lost");
+        let shown = wait_for_reason(&daemon, "session_lost");
+        assert_eq!(shown["routed"]["outcomes"][0]["outcome"], "lost", "{shown}");
         daemon.says("may be missing");
         rig.broker.publish("a/1", "after");
         rig.payloads_until("t", "after");
@@ -248,7 +249,10 @@ fn oversized_and_empty_messages_are_named_and_block_nothing() {
         assert_eq!(rig.payloads_until("t", "small"), ["small"]);
         daemon.says("a/large");
         daemon.says("a/empty");
-        source(&daemon, "the count", |it| it["routed"]["routing"]["rejected"]["too_large"] == 1);
+        let shown = source(&daemon, "both causes", |it| it["routed"]["outcomes"][1].is_object());
+        let outcomes = shown["routed"]["outcomes"].to_string();
+        assert!(outcomes.contains("a/large") && outcomes.contains("a/empty"), "{outcomes}");
+        assert_eq!(shown["routed"]["routing"]["rejected"]["too_large"], 1);
         daemon.stop();
         // The operator may prefer a stop to a loss.
         rig.broker.publish("a/large", &large);
