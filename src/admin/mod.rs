@@ -35,6 +35,7 @@ mod runtime;
 mod server;
 pub(crate) mod snapshot_request;
 mod snapshots;
+mod tls;
 
 pub use crate::compat::paths::admin::*;
 pub(crate) use board::Daemon;

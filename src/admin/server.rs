@@ -15,17 +15,21 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::StatusCode;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener, UnixSocket};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixSocket};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use tokio_rustls::TlsAcceptor;
 
 use super::board::Board;
 use super::routes::{Shared, router};
+use super::tls::Certificate;
+use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::mailbox::ChannelSender;
@@ -34,7 +38,7 @@ use crate::shard::mailbox::ChannelSender;
 const MAX_CONNECTIONS: usize = 16;
 /// The listen backlog.
 const BACKLOG: u32 = 128;
-/// From accept to the end of the request's headers.
+/// The limit for the TLS handshake, and for the request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// From accept to the last byte of the answer.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,6 +51,10 @@ const MAX_HEADERS: usize = 64;
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Failed accepts in a row per log line.
 const ACCEPT_FAILURES_PER_LINE: u64 = 30;
+
+/// The first byte that a client of TLS sends.
+const TLS_HANDSHAKE: u8 = 0x16;
+const NEEDS_TLS: &str = "the admin interface on this port expects TLS; use an https:// address";
 
 const BUSY: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\n\
     retry-after: 1\r\nconnection: close\r\ncontent-length: 32\r\n\r\n\
@@ -88,12 +96,13 @@ pub fn start(
     board: Board,
     orders: ChannelSender<AdminRequest>,
 ) -> io::Result<AdminServer> {
-    start_with(plan, board, orders, None)
+    start_with(plan, None, board, orders, None)
 }
 
-/// The same with a channel for the further commands, which are refused without one.
+/// The same with TLS, and a channel for the further commands, which are refused without one.
 pub(crate) fn start_with(
     plan: &AdminPlan,
+    tls: Option<&TlsFiles>,
     board: Board,
     orders: ChannelSender<AdminRequest>,
     source_commands: Option<ChannelSender<SourceCommand>>,
@@ -106,6 +115,9 @@ pub(crate) fn start_with(
         );
         io::Error::new(error.kind(), text)
     };
+    let certificate = tls.map(Certificate::load).transpose().map_err(|why| {
+        io::Error::other(format!("the admin interface cannot serve TLS: {why}; correct admin.tls"))
+    })?;
     let bound = Bound::bind(&plan.listen).map_err(explain)?;
     let address = bound.address()?;
     let is_exposed = !address.is_local();
@@ -121,7 +133,7 @@ pub(crate) fn start_with(
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = move || {
         runtime.block_on(async move {
-            tokio::spawn(accept_all(listener, router(shared)));
+            tokio::spawn(accept_all(listener, certificate, router(shared)));
             // Ends when the sender is dropped; the runtime then drops every connection.
             let _ = stopped.await;
         });
@@ -194,18 +206,22 @@ enum Listener {
 
 type Service = TowerToHyperService<Router>;
 
-async fn accept_all(listener: Listener, router: Router) {
+async fn accept_all(listener: Listener, mut certificate: Option<Certificate>, router: Router) {
     let service = TowerToHyperService::new(router);
     let mut places = Places::default();
     let mut failures: u64 = 0;
     loop {
         let accepted = match &listener {
-            Listener::Tcp(listener) => {
-                listener.accept().await.map(|(socket, _)| match places.make_room() {
-                    true => places.take(|asked| serve_one(socket, service.clone(), asked)),
-                    false => refuse(socket.into_std()),
-                })
-            }
+            Listener::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
+                let service = service.clone();
+                match (places.make_room(), certificate.as_mut().map(Certificate::acceptor)) {
+                    (true, Some(tls)) => places.take(|asked| serve_tls(socket, tls, service, asked)),
+                    (true, None) => places.take(|asked| serve_one(socket, service, asked)),
+                    // A reply would need a handshake.
+                    (false, Some(_)) => {}
+                    (false, None) => refuse(socket.into_std()),
+                }
+            }),
             Listener::Unix(listener) => {
                 listener.accept().await.map(|(socket, _)| match places.make_room() {
                     true => places.take(|asked| serve_one(socket, service.clone(), asked)),
@@ -261,6 +277,22 @@ impl Places {
         let asked = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(serve(asked.clone())).abort_handle();
         self.0.push(Place { asked, task });
+    }
+}
+
+/// Serves a connection of a TLS port. A plain request reaches no route, and is told why.
+async fn serve_tls(socket: TcpStream, tls: TlsAcceptor, service: Service, asked: Arc<AtomicBool>) {
+    let (deadline, mut first) = (tokio::time::Instant::now() + HEADER_TIMEOUT, [0]);
+    let Ok(Ok(1)) = tokio::time::timeout_at(deadline, socket.peek(&mut first)).await else { return };
+    if first != [TLS_HANDSHAKE] {
+        let refusal = || async {
+            (StatusCode::BAD_REQUEST, axum::Json(serde_json::json!({ "error": NEEDS_TLS })))
+        };
+        let service = TowerToHyperService::new(Router::new().fallback(refusal));
+        return serve_one(socket, service, asked).await;
+    }
+    if let Ok(Ok(stream)) = tokio::time::timeout_at(deadline, tls.accept(socket)).await {
+        serve_one(stream, service, asked).await;
     }
 }
 

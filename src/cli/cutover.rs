@@ -87,6 +87,9 @@ pub(super) struct CutoverArgs {
     /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
+    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,

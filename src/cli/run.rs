@@ -229,9 +229,10 @@ fn admin_of(
     source_commands: ChannelSender<SourceCommand>,
 ) -> Result<Option<AdminServer>, String> {
     let Some(admin) = &plan.admin else { return Ok(None) };
-    let server = admin::start_with(admin, board.clone(), orders, Some(source_commands));
+    let tls = plan.admin_tls.as_ref();
+    let server = admin::start_with(admin, tls, board.clone(), orders, Some(source_commands));
     let server = server.map_err(|error| error.to_string())?;
-    tracing::info!(address = %server.address(), "admin interface");
+    tracing::info!(address = %server.address(), tls = tls.is_some(), "admin interface");
     Ok(Some(server))
 }
 

@@ -145,7 +145,7 @@ fn load(path: &Path) -> Result<Config, Stop> {
 
 /// `file` tells how to reach a daemon that runs.
 fn lock_local<'a>(plan: &'a Config, key: &'a str, file: &Path) -> Result<LocalSource<'a>, Failure> {
-    LocalSource::lock(plan, key, || SourceHandle::new(key, file, None, None))
+    LocalSource::lock(plan, key, || SourceHandle::new(key, file, None, None, None))
 }
 
 /// Asks for confirmation, unless `--yes` has given it.

@@ -87,6 +87,7 @@ impl From<&Plan> for Config {
             daemon,
             has_auto_buffers: false,
             admin,
+            admin_tls: None,
             iggy_api: None,
             coordination: None,
             clusters,

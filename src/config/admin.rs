@@ -1,4 +1,4 @@
-//! `[admin]`: the address of the admin interface, and its token.
+//! `[admin]`: the address of the admin interface, its token and its certificate.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::error::ConfigErrors;
+use super::http::listener::{self, TlsFiles};
 use super::plan::AdminPlan;
 use super::reader::{Document, Section, short, words};
 use crate::secret::Secret;
@@ -72,6 +73,7 @@ impl fmt::Debug for AdminToken {
 #[derive(Debug)]
 pub(crate) struct AdminAccess {
     pub listen: Listen,
+    pub tls: Option<TlsFiles>,
     /// The configured token, if any, or why this process cannot read it.
     pub token: Result<Option<Secret>, String>,
 }
@@ -81,13 +83,14 @@ pub(super) fn read_access(doc: &Document<'_>) -> Result<Option<AdminAccess>, Con
     let table = super::parse_toml(doc)?;
     let section = doc.root(&table).table("admin");
     let listen = section.as_ref().and_then(read_listen);
+    let tls = read_tls(&doc.root(&table), listen.as_ref());
     if doc.has_findings() {
         return Err(doc.take_errors());
     }
     let Some((section, listen)) = section.zip(listen) else { return Ok(None) };
     let token = section.credential(if section.has("token") { "token" } else { "api_key" });
     let token = doc.take_errors().findings().first().map_or(Ok(token), |it| Err(it.seen.clone()));
-    Ok(Some(AdminAccess { listen, token }))
+    Ok(Some(AdminAccess { listen, tls, token }))
 }
 
 pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
@@ -112,6 +115,17 @@ pub(super) fn read_admin(root: &Section<'_>) -> Option<AdminPlan> {
         return None;
     }
     Some(AdminPlan { listen, token })
+}
+
+/// `[admin.tls]`, which the released [`AdminPlan`] cannot hold.
+pub(super) fn read_tls(root: &Section<'_>, listen: Option<&Listen>) -> Option<TlsFiles> {
+    let admin = root.peek_table("admin")?;
+    let files = listener::read_tls(&admin.table("tls")?);
+    if let Some(Listen::Unix(_)) = listen {
+        let advice = "remove tls; only the daemon's user can open the socket";
+        admin.fail("tls", words("tls on a Unix socket", "an address and a port in listen", advice));
+    }
+    files
 }
 
 fn read_listen(section: &Section<'_>) -> Option<Listen> {

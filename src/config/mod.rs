@@ -125,6 +125,7 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let (daemon, is_auto) = daemon::read_daemon(doc, &root).unzip();
     let has_auto_buffers = is_auto == Some(true);
     let admin = admin::read_admin(&root);
+    let admin_tls = admin::read_tls(&root, admin.as_ref().map(|it| &it.listen));
     let iggy_api = iggy_api::read(&root);
     let clusters = clusters::read(&root);
     let drain_timeout = daemon.as_ref().map(|daemon| daemon.drain_timeout);
@@ -151,6 +152,7 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
         daemon,
         has_auto_buffers,
         admin,
+        admin_tls,
         iggy_api,
         coordination,
         access,

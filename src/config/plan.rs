@@ -29,6 +29,8 @@ pub(crate) struct Config {
     pub has_auto_buffers: bool,
     /// `None` if there is no admin interface.
     pub admin: Option<AdminPlan>,
+    /// `None` if it serves plain HTTP.
+    pub admin_tls: Option<super::http::listener::TlsFiles>,
     /// `None` unless the admin interface also answers as Iggy's connectors runtime.
     pub iggy_api: Option<super::IggyApi>,
     /// `None` for a daemon that runs alone.

@@ -345,6 +345,7 @@ mod tests {
             daemon,
             has_auto_buffers: false,
             admin: None,
+            admin_tls: None,
             iggy_api: None,
             coordination: None,
             clusters: Default::default(),

@@ -1,6 +1,7 @@
 //! End-to-end tests of the real binary: mirrors, subcommands and injected faults.
 #![allow(clippy::disallowed_methods, reason = "tests own their processes, files and clock")]
 
+mod admin_tls;
 mod advice;
 mod bench;
 mod bench_link;

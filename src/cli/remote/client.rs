@@ -14,7 +14,7 @@ use ureq::http::Request;
 
 use super::model::{Destination, Report, Text};
 use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
-use super::{Error, unix};
+use super::{Error, tls, unix};
 use crate::cli::Exit;
 use crate::ingest::poller::io::percent_encoded;
 use crate::status::reload::ReloadReport;
@@ -47,23 +47,22 @@ struct Done {
 
 impl Client {
     pub fn new(args: &TargetArgs) -> Result<Client, Error> {
-        args.resolve().map(Client::to)
+        Client::to(args.resolve()?)
     }
 
     /// A client of another member of the daemon's group.
     pub fn member(&self, address: &str) -> Result<Client, Error> {
-        self.target.member(address).map(Client::to)
+        Client::to(self.target.member(address)?)
     }
 
-    fn to(target: Target) -> Client {
+    fn to(target: Target) -> Result<Client, Error> {
+        let config = http_client::config(REQUEST_TIMEOUT, false);
         let agent = match &target.address {
-            Address::Url(url) => {
-                let is_tls = !url.starts_with("http:");
-                http_client::config(REQUEST_TIMEOUT, is_tls).into()
-            }
-            Address::Unix(path) => unix::agent(http_client::config(REQUEST_TIMEOUT, false), path),
+            it if it.is_tls() => tls::agent(config, &target.trusted).map_err(Error::usage)?,
+            Address::Url(_) => config.into(),
+            Address::Unix(path) => unix::agent(config, path),
         };
-        Client { agent, target, reads_need_token: Cell::new(false) }
+        Ok(Client { agent, target, reads_need_token: Cell::new(false) })
     }
 
     pub fn address(&self) -> &Address {
@@ -162,6 +161,9 @@ impl Client {
             ureq::Error::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let fix = "run this command as the daemon's user";
                 return Error::Other(Exit::Peer, format!("{address}: {error}; {fix}"));
+            }
+            ureq::Error::Io(error) if error.kind() == ErrorKind::InvalidData => {
+                return Error::Other(Exit::Peer, format!("{address}: {error}"));
             }
             ureq::Error::Timeout(_) => format!("no complete reply within {timeout:.0?}"),
             ureq::Error::Io(error) => error.to_string(),

@@ -1,6 +1,6 @@
 //! A running daemon, for commands that also work without one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -26,15 +26,17 @@ pub(in crate::cli) struct SourceHandle {
 }
 
 impl SourceHandle {
-    /// `admin` and `token_file` take precedence over the configuration.
+    /// The flags take precedence over the configuration.
     pub fn new(
         key: &str,
         config: &Path,
         admin: Option<String>,
         token_file: Option<String>,
+        ca_file: Option<PathBuf>,
     ) -> Result<SourceHandle, Failure> {
         let config = admin.is_none().then(|| config.to_owned());
-        let client = Client::new(&TargetArgs { config, admin, token_file }).map_err(failure)?;
+        let target = TargetArgs { config, admin, token_file, ca_file };
+        let client = Client::new(&target).map_err(failure)?;
         Ok(SourceHandle { client, key: key.to_owned() })
     }
 

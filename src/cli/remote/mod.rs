@@ -21,6 +21,7 @@ mod snapshots;
 mod status;
 mod tables;
 mod target;
+mod tls;
 mod top;
 mod unix;
 mod wait;

@@ -8,6 +8,7 @@ use clap::Args;
 use ureq::http::Uri;
 
 use super::Error;
+use super::tls::Trusted;
 use crate::config::{self, Listen, Secrets, SystemSecrets};
 use crate::secret::Secret;
 
@@ -27,6 +28,9 @@ pub(super) struct TargetArgs {
     /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<String>,
+    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    #[arg(long, value_name = "FILE")]
+    pub ca_file: Option<PathBuf>,
 }
 
 /// Where the admin interface listens.
@@ -41,18 +45,20 @@ pub(super) enum Address {
 #[derive(Debug)]
 pub(super) struct Target {
     pub address: Address,
+    pub trusted: Trusted,
     /// The token and its origin, or why there is none. Reads on loopback need no token.
     pub token: Result<(Secret, String), String>,
 }
 
 impl TargetArgs {
     pub fn resolve(&self) -> Result<Target, Error> {
-        let (address, configured) = match (&self.config, &self.admin) {
+        let (address, trusted, configured) = match (&self.config, &self.admin) {
             (Some(path), _) => from_config(path)?,
             (None, admin) => {
-                let address = Address::parse(admin.as_deref().unwrap_or_default());
+                let text = admin.as_deref().unwrap_or_default();
+                let address = Address::parse_with(text, self.ca_file.is_some());
                 let address = address.map_err(|why| Error::usage(format!("--admin {why}")))?;
-                (address, Err("none is given".to_owned()))
+                (address, Trusted::Host(None), Err("none is given".to_owned()))
             }
         };
         let token = match (&self.token_file, configured) {
@@ -68,20 +74,25 @@ impl TargetArgs {
                 Err(_) => Err(why),
             },
         };
-        Ok(Target { address, token })
+        let trusted = self.ca_file.clone().map_or(trusted, Trusted::Authorities);
+        Ok(Target { address, trusted, token })
     }
 }
 
 impl Target {
     /// Another daemon with the same token, at an address that the operator has given.
     pub fn member(&self, address: &str) -> Result<Target, Error> {
-        let address = Address::parse(address);
+        let address = Address::parse_with(address, self.address.is_tls());
         let address = address.map_err(|why| Error::usage(format!("--member {why}")))?;
-        Ok(Target { address, token: self.token.clone() })
+        let trusted = match self.trusted.clone() {
+            Trusted::Certificate(chain) => Trusted::Host(Some(chain)),
+            other => other,
+        };
+        Ok(Target { address, trusted, token: self.token.clone() })
     }
 }
 
-fn from_config(path: &Path) -> Result<(Address, Result<Secret, String>), Error> {
+fn from_config(path: &Path) -> Result<(Address, Trusted, Result<Secret, String>), Error> {
     let file = config::iggy_connectors::unmarked(path).unwrap_or(path).display();
     let Some(access) = config::read_admin_access(path).map_err(Error::Config)? else {
         return Err(Error::usage(format!(
@@ -105,7 +116,10 @@ fn from_config(path: &Path) -> Result<(Address, Result<Secret, String>), Error> 
         }),
         Err(why) => Err(format!("that of {file} is not available: {why}")),
     };
-    Ok((address, token))
+    Ok(match access.tls {
+        Some(files) => (address.with_tls(), Trusted::Certificate(files.cert_file), token),
+        None => (address, Trusted::Host(None), token),
+    })
 }
 
 /// A token without its final line break.
@@ -119,6 +133,23 @@ fn checked(text: String, origin: String) -> Result<(Secret, String), String> {
 }
 
 impl Address {
+    pub fn is_tls(&self) -> bool {
+        matches!(self, Address::Url(url) if !url.to_ascii_lowercase().starts_with("http:"))
+    }
+
+    fn with_tls(self) -> Address {
+        match self {
+            Address::Url(url) => Address::Url(url.replacen("http:", "https:", 1)),
+            unix => unix,
+        }
+    }
+
+    /// An address without a scheme is one of HTTPS if `prefers_tls`.
+    fn parse_with(text: &str, prefers_tls: bool) -> Result<Address, String> {
+        let address = Address::parse(text)?;
+        Ok(if prefers_tls && !text.contains("://") { address.with_tls() } else { address })
+    }
+
     /// The error does not quote `text`, which may hold a password.
     fn parse(text: &str) -> Result<Address, String> {
         let path = text.strip_prefix("unix:").or(text.starts_with('/').then_some(text));
@@ -204,6 +235,21 @@ mod tests {
             "http://me:hunter2@gate.invalid",
         ] {
             assert!(!Address::parse(text).expect_err(text).contains("hunter2"));
+        }
+    }
+
+    #[test]
+    fn a_member_without_a_scheme_is_called_with_tls_if_its_daemon_is() {
+        for (own, member, shown) in [
+            ("https://a.invalid", "b.invalid:81", "https://b.invalid:81"),
+            ("https://a.invalid", "http://b.invalid", "http://b.invalid"),
+            ("a.invalid:81", "b.invalid:81", "http://b.invalid:81"),
+        ] {
+            let (address, trusted) = (Address::parse(own).unwrap(), Trusted::Certificate("c".into()));
+            let target = Target { address, trusted, token: Err(String::new()) };
+            let member = target.member(member).ok().unwrap();
+            assert_eq!(member.address.to_string(), shown);
+            assert!(matches!(member.trusted, Trusted::Host(Some(_))));
         }
     }
 

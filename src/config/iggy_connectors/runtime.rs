@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::DESTINATION;
 use super::environment::{Environment, PREFIX};
 use super::input::{Findings, Input};
-use super::tree::{Item, Place, Value};
+use super::tree::{Item, Value};
 use crate::config::reader::words;
 
 /// Our state directory within Iggy's, whose own files stay as they are.
@@ -127,37 +127,35 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
         let said = words("metrics are served at /metrics only", "\"/metrics\"", "scrape that path");
         findings.warn(&endpoint.place, said);
     }
-    let tls_place = tls.enabled("enabled", false);
-    admin.put("listen", is_enabled.then(|| listen(address, key.is_some(), tls_place, findings)));
+    let mut files = tls.place().table();
+    for (key, default) in [("cert_file", "iggy_cert.pem"), ("key_file", "iggy_key.pem")] {
+        let path = tls.text_or(key, &format!("core/certs/{default}"));
+        files.put(key, http.environment.absolute_item(&path));
+    }
+    admin.put("listen", is_enabled.then(|| listen(address, key.is_some(), findings)));
+    admin.put("tls", tls.enabled("enabled", false).map(|_| files));
     admin.set("iggy_api", true);
     admin.put("api_key", key);
     if let Some(place) = cors.enabled("enabled", false).filter(|_| is_enabled) {
         let advice = "add the headers in a proxy, and set false";
         findings.warn(&place, words("the admin interface sends no CORS headers", "false", advice));
     }
-    tls.skip(&["cert_file", "key_file"]);
     cors.skip(CORS_KEYS);
     [metrics, tls, cors, http].into_iter().for_each(Input::finish);
     is_enabled.then_some(admin)
 }
 
-/// The address, or its port on loopback if others would reach it without a key or without TLS.
-fn listen(address: Item, has_key: bool, tls: Option<Place>, findings: &Findings) -> Item {
+/// The address, or its port on loopback if others would reach it without a key.
+fn listen(address: Item, has_key: bool, findings: &Findings) -> Item {
     let address = super::plugins::numeric_address(address);
     let parsed = address.text().and_then(|text| text.parse::<SocketAddr>().ok());
-    let port = parsed.filter(|it| !it.ip().is_loopback()).map(|it| it.port());
-    if let Some(place) = tls {
-        let seen = "the admin interface has no TLS, so it serves plain HTTP on loopback only";
-        findings.warn(&place, words(seen, "false", "put a proxy with TLS in front of it"));
-    } else if port.is_some() && !has_key {
-        let seen = "without a key, the admin interface listens on 127.0.0.1 only";
-        let advice = "set http.api_key or IGGY_CONNECTORS_HTTP_API_KEY";
-        findings.warn(&address.place, words(seen, "a key for an address off loopback", advice));
-    } else {
+    let Some(exposed) = parsed.filter(|it| !has_key && !it.ip().is_loopback()) else {
         return address;
-    }
-    let local = port.map(|port| address.place.item(format!("127.0.0.1:{port}").as_str()));
-    local.unwrap_or(address)
+    };
+    let seen = "without a key, the admin interface listens on 127.0.0.1 only";
+    let advice = "set http.api_key or IGGY_CONNECTORS_HTTP_API_KEY";
+    findings.warn(&address.place, words(seen, "a key for an address off loopback", advice));
+    address.place.item(format!("127.0.0.1:{}", exposed.port()).as_str())
 }
 
 fn read_telemetry(mut telemetry: Input<'_>) {

@@ -291,15 +291,17 @@ fn the_streams_entry_is_the_default_of_a_route() {
 }
 
 #[test]
-fn the_admin_interface_is_reachable_only_with_a_key_that_needs_no_tls() {
+fn the_admin_interface_is_reachable_only_with_a_key_and_keeps_its_tls() {
     for (more, listen, warning) in [
         ("api_key = \"k\"", "0.0.0.0:81", ""),
         ("", "127.0.0.1:81", "without a key"),
-        ("api_key = \"k\"\ntls.enabled = true", "127.0.0.1:81", "has no TLS"),
+        ("api_key = \"k\"\ntls.enabled = true", "0.0.0.0:81", ""),
     ] {
         let setup = Setup::new().runtime(&format!("[http]\naddress = \"0.0.0.0:81\"\n{more}"));
         assert_eq!(setup.config().admin.unwrap().listen.to_string(), listen);
         assert!(warnings(&setup).contains(warning));
+        let key_file = setup.config().admin_tls.map(|it| it.key_file);
+        assert_eq!(key_file, more.contains("tls").then(|| "/w/d/core/certs/iggy_key.pem".into()));
     }
 }
 

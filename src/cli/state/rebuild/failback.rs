@@ -60,6 +60,9 @@ pub(crate) struct FailbackArgs {
     /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
+    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
@@ -157,7 +160,7 @@ fn lock<'a>(
 ) -> Result<Store<'a>, Stop> {
     let Some(mut source) = shared else {
         let (admin, token_file) = (args.admin.clone(), args.token_file.clone());
-        let connect = || SourceHandle::new(&args.source, &args.config, admin, token_file);
+        let connect = || SourceHandle::new(&args.source, &args.config, admin, token_file, args.ca_file.clone());
         return Ok(Store::Directory(Box::new(LocalSource::lock(config, &args.source, connect)?)));
     };
     source.require_complete()?;

@@ -124,7 +124,7 @@ fn read_address(section: &Section<'_>) -> Option<Address> {
     address
 }
 
-fn read_tls(table: &Section<'_>) -> Option<TlsFiles> {
+pub(in crate::config) fn read_tls(table: &Section<'_>) -> Option<TlsFiles> {
     table.refuse_unknown("listener_tls");
     let [cert_file, key_file] = ["cert_file", "key_file"].map(|key| {
         let expected = "the path of a PEM file";

@@ -1,0 +1,46 @@
+//! The certificate of the admin interface, which follows its files.
+//!
+//! A reload cannot renew it, because the command that asks for the reload already expects the new
+//! certificate.
+
+use std::os::unix::fs::MetadataExt;
+
+use tokio_rustls::TlsAcceptor;
+
+use crate::config::http::listener::TlsFiles;
+use crate::workers::http::tls::load;
+
+/// The inode, size and change time of both files. `None`: the file is absent.
+type Versions = [Option<(u64, u64, i64, i64)>; 2];
+
+pub(super) struct Certificate {
+    files: TlsFiles,
+    versions: Versions,
+    acceptor: TlsAcceptor,
+}
+
+impl Certificate {
+    pub fn load(files: &TlsFiles) -> Result<Certificate, String> {
+        let versions = versions(files);
+        Ok(Certificate { files: files.clone(), versions, acceptor: load(files)? })
+    }
+
+    /// The acceptor of a new connection. While the files are unusable, it is the earlier one.
+    pub fn acceptor(&mut self) -> TlsAcceptor {
+        let now = versions(&self.files);
+        if std::mem::replace(&mut self.versions, now) != now {
+            match load(&self.files) {
+                Ok(acceptor) => self.acceptor = acceptor,
+                Err(why) => tracing::warn!(why, "the admin interface keeps its earlier certificate"),
+            }
+        }
+        self.acceptor.clone()
+    }
+}
+
+fn versions(files: &TlsFiles) -> Versions {
+    [&files.cert_file, &files.key_file].map(|path| {
+        let file = std::fs::metadata(path).ok()?;
+        Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
+    })
+}

@@ -1,0 +1,102 @@
+//! The admin interface with TLS, and the commands that call it.
+
+use std::fs;
+
+use crate::support::stage::limit;
+use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Pair, eventually, unique, when};
+
+/// A configuration with one idle source. `admin` has `listen` and `tls`.
+fn configure(home: &Home, down: &str, admin: &str) {
+    let text = format!(
+        "[daemon]\nstate_dir = {:?}\n[admin]\ntoken = {ADMIN_TOKEN:?}\n{admin}\n\
+         [clusters.down]\naddress = {down:?}\nusername = \"iggy\"\npassword = \"iggy\"\n\
+         allow_untested_server = true\n[sources.load]\nkind = \"random\"\nto = \"down\"\n\
+         stream = {:?}\ntopic = \"t\"\nmax_count = 1\n",
+        home.state_dir(),
+        unique("tls"),
+    );
+    fs::write(home.config_file(), text).expect("written");
+}
+
+fn tls(home: &Home) -> String {
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| home.path().join(name));
+    format!("tls = {{ cert_file = {cert:?}, key_file = {key:?} }}")
+}
+
+/// Writes a certificate for `name`, its key, and its new authority as the file `ca`.
+fn issue(home: &Home, name: &str, ca: &str) {
+    let authority = Authority::new(ca);
+    let (leaf, pem) = (authority.issue(&[name]), authority.certificate_pem());
+    for (file, text) in [("cert.pem", leaf.certificate_pem), ("key.pem", leaf.key_pem), (ca, pem)] {
+        fs::write(home.path().join(file), text).expect("written");
+    }
+}
+
+/// Runs a command line, in which `~` is the directory of `home` and `@` its admin address.
+fn run(home: &Home, line: &str) -> (i32, String) {
+    let line = line.replace("CONFIG", &home.config_file().to_string_lossy());
+    let line = line.replace('@', &home.admin().to_string());
+    let line = line.replace('~', &home.path().to_string_lossy());
+    let (code, out, err) = home.run(&Vec::from_iter(line.split(' ')));
+    (code, out + &err)
+}
+
+#[track_caller]
+fn assert_run(home: &Home, line: &str, code: i32, words: &str) {
+    let (seen, said) = run(home, line);
+    assert!(seen == code && said.contains(words), "{line}: {seen} {said}");
+}
+
+#[test]
+fn commands_verify_the_daemons_certificate_also_after_it_is_renewed() {
+    let (home, pair) = (Home::new(), Pair::start());
+    let admin = format!("listen = \"{}\"\n{}", home.admin(), tls(&home));
+    configure(&home, &pair.down.address(), &admin);
+    issue(&home, "gate.invalid", "old");
+    let daemon = Daemon::start_written(&home, &[]);
+    eventually(limit(), "a status", || when(run(&home, "status --config CONFIG").0 == 0));
+    assert_run(&home, "status --admin @ --ca-file ~/old", 4, "a name that the certificate has");
+    assert_run(&home, "status --admin @", 2, "expects TLS; use an https:// address");
+    assert_eq!(daemon.order("/sources/load/pause").expect("an answer").0, 400);
+
+    issue(&home, "127.0.0.1", "new");
+    assert_run(&home, "reload --config CONFIG", 0, "unchanged: load");
+    assert_run(&home, "status --admin https://@ --ca-file ~/new", 0, "Running");
+    assert_run(&home, "status --admin @ --ca-file ~/absent", 2, "no certificate to trust");
+    assert_run(&home, "pause load --config CONFIG --ca-file ~/old", 4, "authority of the daemon's");
+
+    fs::write(home.path().join("key.pem"), "damaged").expect("written");
+    assert_run(&home, "pause load --config CONFIG --ca-file ~/new", 0, "");
+    daemon.says("keeps its earlier certificate");
+    daemon.stop();
+    assert_run(&home, "check --offline --config CONFIG", 2, "admin.tls");
+    assert_run(&home, "run --config CONFIG", 2, "the admin interface cannot serve TLS");
+}
+
+#[test]
+fn tls_to_a_plain_port_is_explained() {
+    let (home, pair) = (Home::new(), Pair::start());
+    configure(&home, &pair.down.address(), &format!("listen = \"{}\"", home.admin()));
+    issue(&home, "127.0.0.1", "ca");
+    let daemon = Daemon::start_written(&home, &[]);
+    eventually(limit(), "a status", || daemon.status());
+    assert_run(&home, "status --admin @ --ca-file ~/ca", 4, "runs without [admin.tls]");
+    daemon.stop();
+}
+
+/// Nothing here listens or connects.
+#[test]
+fn check_warns_of_a_token_in_clear_text_and_refuses_tls_on_a_unix_socket() {
+    let home = Home::new();
+    issue(&home, "127.0.0.1", "ca");
+    for (listen, more, code, warns) in [
+        ("0.0.0.0:8099", String::new(), 0, true),
+        ("0.0.0.0:8099", tls(&home), 0, false),
+        ("127.0.0.1:8099", String::new(), 0, false),
+        ("unix:/run/admin", tls(&home), 2, false),
+    ] {
+        configure(&home, "down.invalid:1", &format!("listen = {listen:?}\n{more}"));
+        let (seen, said) = run(&home, "check --offline --config CONFIG");
+        assert_eq!((seen, said.contains("in clear text")), (code, warns), "{said}");
+    }
+}
