@@ -37,6 +37,7 @@ mod control;
 mod coordination;
 mod demo;
 pub mod fanout;
+mod http_client;
 pub mod iggy_wire;
 pub mod ingest;
 pub mod loopback;

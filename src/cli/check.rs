@@ -45,7 +45,7 @@ pub fn run(args: &CheckArgs) -> Exit {
         Err(errors) if args.json => {
             let findings = errors.findings().iter().map(report::config_json).collect();
             report::out(&report_json(args, findings, Vec::new()).to_string());
-            return Exit::Usage;
+            return report::config_exit(&errors);
         }
         Err(errors) => return report::fail_config(false, &errors),
     };

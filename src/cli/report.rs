@@ -150,11 +150,16 @@ pub fn fail_config(json: bool, errors: &ConfigErrors) -> Exit {
     if json {
         let findings = errors.findings().iter().map(config_json).collect();
         let message = "the configuration is refused";
-        out(&error_json(Exit::Usage, message, findings).to_string());
+        out(&error_json(config_exit(errors), message, findings).to_string());
     } else {
         complain(&format!("error: the configuration is refused\n{errors}"));
     }
-    Exit::Usage
+    config_exit(errors)
+}
+
+/// A service manager starts the daemon again after [`Exit::Peer`], and not after [`Exit::Usage`].
+pub fn config_exit(errors: &ConfigErrors) -> Exit {
+    if errors.is_remote { Exit::Peer } else { Exit::Usage }
 }
 
 /// A configuration error and its location, as JSON.

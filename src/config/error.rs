@@ -59,13 +59,19 @@ impl fmt::Display for ConfigError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
     findings: Vec<ConfigError>,
+    /// The server that holds the configuration has not supplied it.
+    pub(crate) is_remote: bool,
 }
 
 impl ConfigErrors {
     /// Sorts the findings by file and position.
     pub(crate) fn new(mut findings: Vec<ConfigError>) -> ConfigErrors {
         findings.sort_by(|a, b| (&a.file, a.at).cmp(&(&b.file, b.at)));
-        ConfigErrors { findings }
+        ConfigErrors { findings, is_remote: false }
+    }
+
+    pub(crate) fn remote(finding: ConfigError) -> ConfigErrors {
+        ConfigErrors { findings: vec![finding], is_remote: true }
     }
 
     /// The findings.

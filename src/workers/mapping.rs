@@ -4,14 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread;
 
-use ureq::{Agent, Error};
-
-use super::http_client;
 use crate::batch::SourceKey;
 use crate::config::{Config, MappingUrl, RoutedPlan, SystemSecrets};
+use crate::http_client;
 
-/// The largest mapping document, bytes.
-const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 /// The most requests at a time.
 const MAX_REQUESTS: usize = 64;
 
@@ -57,22 +53,6 @@ pub(crate) fn url_of(source: &RoutedPlan) -> Option<&MappingUrl> {
 }
 
 fn download(url: &MappingUrl) -> Result<Vec<u8>, String> {
-    let describe = |error| match error {
-        Error::Timeout(_) => format!("no complete reply within {:?}", url.timeout),
-        Error::BodyExceedsLimit(_) => format!("the body has more than {MAX_DOCUMENT_BYTES} bytes"),
-        // Its text would quote the URL.
-        Error::BadUri(_) => "the URL is not valid".to_owned(),
-        other => other.to_string(),
-    };
-    let agent = Agent::from(http_client::config(url.timeout, true));
-    let mut request = agent.get(url.url.expose());
-    if let Some(value) = url.authorization(&SystemSecrets)? {
-        request = request.header("authorization", value.expose());
-    }
-    let mut response = request.call().map_err(describe)?;
-    if response.status() != 200 {
-        return Err(format!("the server answered {}", response.status()));
-    }
-    // The reader fails on reaching its limit, before it sees whether the body ends there.
-    response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES + 1).read_to_vec().map_err(describe)
+    let headers = url.headers(&SystemSecrets)?;
+    http_client::download(&url.url, &headers, url.timeout).map_err(|failure| failure.cause)
 }

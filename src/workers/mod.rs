@@ -13,7 +13,6 @@
 pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod http;
-pub(crate) mod http_client;
 mod link;
 pub(crate) mod mapping;
 pub(crate) mod mqtt;

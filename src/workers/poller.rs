@@ -10,8 +10,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use ureq::Agent;
 
-use super::{Port, http_client};
+use super::Port;
 use crate::config::PollerPlan;
+use crate::http_client;
 use crate::ingest::poller::io::{Answer, Query};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::mailbox::WorkerHandle;

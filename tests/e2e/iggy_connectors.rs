@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 
 use tidegate::batch::TopicName;
 
+use crate::pollers::mock::Mock;
 use crate::support::stage::{got_in, limit};
 use crate::support::{ADMIN_TOKEN, Daemon, Home, Pair, eventually, unique_topic, when};
 
@@ -145,4 +147,41 @@ fn check_and_convert_fail_for_a_refused_source_and_create_nothing() {
     let native = native.env("IGGY_CONNECTORS_IGGY_PASSWORD", "iggy").output().expect("the binary");
     let translated = rig.output("config show --iggy-connectors runtime.toml", 0);
     assert_eq!(String::from_utf8_lossy(&native.stdout), translated, "{native:?}");
+}
+
+#[test]
+fn a_provider_supplies_the_sources_and_a_mapping_at_the_start_and_at_a_reload() {
+    let rig = Rig::new();
+    let route = "[transforms.route]\ntopic_field = \"title\"\nmapping_url = \"/routes\"";
+    let source: toml::Table = (rig.source("load", "json") + route).parse().expect("TOML");
+    let active = |key: &str| serde_json::json!({ "data": { "sources": { key: source } } }).to_string();
+    let reply = Arc::new(Mutex::new((503, String::new())));
+    let current = reply.clone();
+    let provider = Mock::start(None, move |request| match request.path.as_str() {
+        _ if request.authorization != "Key hush" => (401, String::new()),
+        "/api/configs/active" => current.lock().expect("the lock").clone(),
+        "/api/routes" => (200, r#"{"Hello":"greetings"}"#.to_owned()),
+        _ => (404, String::new()),
+    });
+    let keys = format!(
+        "config_type = \"http\"\nbase_url = \"http://{}/api\"\nresponse.data_path = \"data\"\n\
+         request_headers.Authorization = \"Key hush\"\nretry.initial_backoff = \"1ms\"",
+        provider.address
+    );
+    let runtime = fs::read_to_string(rig.home.path().join("runtime.toml")).expect("read");
+    rig.write("runtime.toml", &runtime.replace("config_dir = \"connectors\"", &keys));
+    rig.output("run --iggy-connectors", 4);
+
+    *reply.lock().expect("the lock") = (200, active("load"));
+    assert!(!rig.output("config show --iggy-connectors", 0).contains("hush"));
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors"), &rig.home);
+    let topic = TopicName::new(&rig.topic.stream, "greetings");
+    let count = || rig.pair.down.topic(&topic).map_or(0, |_| rig.pair.down.end(&topic, 0));
+    eventually(limit(), "20 messages", || when(count() == 20));
+    *reply.lock().expect("the lock") = (500, String::new());
+    assert!(rig.output("reload --iggy-connectors --json", 2).contains("(4 tries)"));
+    *reply.lock().expect("the lock") = (200, active("next"));
+    assert!(rig.output("reload --iggy-connectors", 0).contains("added:     next\n"));
+    eventually(limit(), "40 messages", || when(count() == 40));
+    daemon.stop();
 }

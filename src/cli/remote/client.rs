@@ -16,9 +16,9 @@ use super::model::{Destination, Report, Text};
 use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
 use super::{Error, tls, unix};
 use crate::cli::Exit;
+use crate::http_client;
 use crate::ingest::poller::io::percent_encoded;
 use crate::status::reload::ReloadReport;
-use crate::workers::http_client;
 
 /// From the connect to the last byte. The daemon answers a command within 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

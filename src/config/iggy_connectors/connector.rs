@@ -49,12 +49,12 @@ pub(super) fn read(
 ) -> Option<Source> {
     let ConnectorFile { key, version, table, prefix, problem } = file;
     let place = table.place.clone();
-    let mut input = Input::new(environment, findings, table, Some(prefix.clone()));
+    let mut input = Input::new(environment, findings, table, prefix.clone());
     findings.errors.borrow_mut().extend(problem);
     let enabled = input.require("enabled", Input::typed);
     input.rest.put("enabled", enabled);
     if input.enabled("enabled", true).is_none() && findings.errors.borrow().is_empty() {
-        environment.take_prefix(&prefix);
+        prefix.iter().for_each(|prefix| drop(environment.take_prefix(prefix)));
         return None;
     }
     let path = input.require("path", Input::filled).unwrap_or_else(|| place.item(""));
@@ -65,11 +65,12 @@ pub(super) fn read(
     identity.set("version", version);
     let mut config = input.table("plugin_config");
     config.prefix = None;
-    for (key, item) in environment.take_prefix(&format!("{prefix}PLUGIN_CONFIG_")) {
+    let variables = prefix.map(|it| environment.take_prefix(&format!("{it}PLUGIN_CONFIG_")));
+    for (key, item) in variables.unwrap_or_default() {
         config.rest.put(&key, item);
     }
     [&mut input, &mut config].into_iter().for_each(refuse_background);
-    let stream = read_streams(&mut input, &prefix);
+    let stream = read_streams(&mut input);
     identity.put("schema", stream.as_ref().map(|it| it.schema.1.item(it.schema.0)));
     let name = source_name(&key);
     let mut source =
@@ -123,10 +124,11 @@ fn refuse_background(input: &mut Input<'_>) {
 }
 
 /// The one entry of `[[streams]]`. As in Iggy, variables decide the length of the list.
-fn read_streams(input: &mut Input<'_>, prefix: &str) -> Option<Stream> {
+fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
     let (environment, findings) = (input.environment, input.findings);
     let mut entries = input.list("streams");
-    let mut variables = environment.with_prefix(&format!("{prefix}STREAMS_"));
+    let prefix = input.prefix.as_ref().map(|prefix| format!("{prefix}STREAMS_"));
+    let mut variables = prefix.as_ref().map(|it| environment.with_prefix(it)).unwrap_or_default();
     variables.retain(|(_, item)| item.text() != Some(""));
     if !variables.is_empty() {
         entries.resize(1, input.place().child("streams").table());
@@ -138,7 +140,7 @@ fn read_streams(input: &mut Input<'_>, prefix: &str) -> Option<Stream> {
         findings.fail(&second.place, words("several [[streams]]", "one", advice));
         return None;
     }
-    let prefix = Some(format!("{prefix}STREAMS_0_"));
+    let prefix = prefix.map(|prefix| format!("{prefix}0_"));
     let mut entry = Input::new(environment, findings, entries.pop()?, prefix);
     refuse_background(&mut entry);
     let [stream, topic] = ["stream", "topic"].map(|key| entry.require(key, Input::text));

@@ -9,7 +9,7 @@ use super::tree::{Item, Place};
 use crate::config::ConfigError;
 use crate::config::reader::{short, words};
 
-const MAX_FILES: usize = 1024;
+pub(super) const MAX_CONNECTORS: usize = 1024;
 const ACTIVE_VERSIONS: &str = ".active_versions.toml";
 
 /// One version of a source.
@@ -18,8 +18,8 @@ pub(super) struct ConnectorFile {
     pub version: u64,
     /// The file without `type`, `key` and `version`.
     pub table: Item,
-    /// Begins its variables.
-    pub prefix: String,
+    /// Begins its variables. A source from the HTTP provider has none.
+    pub prefix: Option<String>,
     /// Why this version cannot count as the active one.
     pub problem: Option<ConfigError>,
 }
@@ -47,12 +47,13 @@ pub(super) fn read(
         let Some((kind, key)) = kind.zip(key.as_ref().and_then(Item::text)) else { continue };
         match kind.text() {
             Some("source") => {
+                input.prefix = Some(format!("{PREFIX}SOURCE_{}_", key.to_uppercase()));
                 let Some(file) = source(input, key) else { continue };
                 sources.entry(file.key.clone()).or_default().push(file);
             }
             Some("sink") => {
                 environment.take_prefix(&format!("{PREFIX}SINK_{}_", key.to_uppercase()));
-                sinks.insert(format!("{:?}", short(key)));
+                sinks.insert(key.to_owned());
             }
             _ => {
                 let said = words("an unknown type", "\"source\" or \"sink\"", "write one of them");
@@ -60,11 +61,7 @@ pub(super) fn read(
             }
         }
     }
-    if !sinks.is_empty() {
-        let seen = format!("sinks do not run here: {}", Vec::from_iter(sinks).join(", "));
-        let advice = "keep Iggy's runtime for the sinks, with its sources disabled";
-        findings.warn(&config_dir.place, words(seen, "sources", advice));
-    }
+    warn_of_sinks(sinks.iter().map(String::as_str), &config_dir.place, findings);
     let active = parse(&directory.join(ACTIVE_VERSIONS), environment, findings);
     let active = active.as_ref().and_then(|file| file.get("sources"));
     let chosen =
@@ -72,13 +69,22 @@ pub(super) fn read(
     chosen.flatten().collect()
 }
 
+pub(super) fn warn_of_sinks<'k>(keys: impl Iterator<Item = &'k str>, at: &Place, all: &Findings) {
+    let sinks: Vec<String> = keys.map(|key| format!("{:?}", short(key))).collect();
+    if !sinks.is_empty() {
+        let seen = format!("sinks do not run here: {}", sinks.join(", "));
+        let advice = "keep Iggy's runtime for the sinks, with its sources disabled";
+        all.warn(at, words(seen, "sources", advice));
+    }
+}
+
 fn connector_files(directory: &Path, environment: &Environment<'_>) -> Result<Vec<String>, String> {
     let mut names = environment.disk.list(&environment.absolute(directory))?;
     names.retain(|name| {
         name.ends_with(".toml") && !name.starts_with('.') && name.to_lowercase() != "cargo.toml"
     });
-    if names.len() > MAX_FILES {
-        return Err(format!("has more than {MAX_FILES} connector files"));
+    if names.len() > MAX_CONNECTORS {
+        return Err(format!("has more than {MAX_CONNECTORS} connector files"));
     }
     names.sort();
     Ok(names)
@@ -96,9 +102,7 @@ pub(super) fn parse(path: &Path, environment: &Environment, findings: &Findings)
     parsed.map_err(|it| findings.errors.borrow_mut().extend_from_slice(it.findings())).ok()
 }
 
-fn source(mut input: Input<'_>, written_key: &str) -> Option<ConnectorFile> {
-    let prefix = format!("{PREFIX}SOURCE_{}_", written_key.to_uppercase());
-    input.prefix = Some(prefix.clone());
+pub(super) fn source(mut input: Input<'_>, written_key: &str) -> Option<ConnectorFile> {
     let key = input.text_or("key", written_key).text()?.to_owned();
     let item = input.require("version", Input::take)?;
     let Some(version) = item.literal() else {
@@ -106,7 +110,7 @@ fn source(mut input: Input<'_>, written_key: &str) -> Option<ConnectorFile> {
         input.findings.fail(&item.place, said);
         return None;
     };
-    Some(ConnectorFile { key, version, table: input.rest, prefix, problem: None })
+    Some(ConnectorFile { key, version, table: input.rest, prefix: input.prefix, problem: None })
 }
 
 /// The version that is named `active`, or else the highest.

@@ -3,23 +3,33 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::input::Findings;
 use super::tree::{Item, Place, Value};
 use crate::config::reader::{nearest, words};
 use crate::config::{SecretError, Secrets, SystemSecrets};
+use crate::http_client::Failure;
 use crate::secret::Secret;
 
 /// Begins every variable of the runtime.
 pub(super) const PREFIX: &str = "IGGY_CONNECTORS_";
 
-/// Read access to files. An error says why, without the path.
+/// Read access to files, and to the HTTP provider. An error says why, without the path.
 pub(super) trait Disk {
     /// `None` if there is no such file.
     fn read(&self, path: &Path) -> Result<Option<Secret>, String>;
     /// The names of the files directly in a directory.
     fn list(&self, directory: &Path) -> Result<Vec<String>, String>;
     fn is_file(&self, path: &Path) -> bool;
+    fn download(
+        &self,
+        url: &Secret,
+        headers: &[(String, Secret)],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Failure>;
+    /// Waits between two downloads.
+    fn pause(&self, time: Duration);
 }
 
 pub(super) struct Environment<'d> {

@@ -1,8 +1,9 @@
-//! Gives the translation this process's files and variables.
+//! Gives the translation this process's files and variables, and the network.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::environment::{Disk, Environment};
 use super::input::Findings;
@@ -14,6 +15,7 @@ use crate::config::describe::{self, Node};
 use crate::config::load::read_bounded;
 use crate::config::reader::{Document, words};
 use crate::config::{Config, ConfigErrors};
+use crate::http_client::{self, Failure};
 use crate::secret::Secret;
 
 /// Begins the path of a configuration that is a file of Iggy's runtime. The arguments of the
@@ -131,5 +133,18 @@ impl Disk for SystemDisk {
 
     fn is_file(&self, path: &Path) -> bool {
         path.is_file()
+    }
+
+    fn download(
+        &self,
+        url: &Secret,
+        headers: &[(String, Secret)],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Failure> {
+        http_client::download(url, headers, timeout)
+    }
+
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
     }
 }

@@ -1,8 +1,9 @@
 //! Translates the files and variables of Iggy's connectors runtime to a configuration of ours.
 //!
-//! `runtime` reads the runtime's file, `directory` chooses the connector files, and `connector` and
-//! `plugins` turn each into a source. They build a `tree` whose text the ordinary reader loads in
-//! `validate`, so everything that this mode does has a native key. Only `load` opens files.
+//! `runtime` reads the runtime's file, `directory` or `provider` finds the connectors, and
+//! `connector` and `plugins` turn each into a source. They build a `tree` whose text the ordinary
+//! reader loads in `validate`, so everything that this mode does has a native key. Only `load` does
+//! I/O.
 
 mod connector;
 mod directory;
@@ -10,6 +11,7 @@ mod environment;
 mod input;
 mod load;
 mod plugins;
+mod provider;
 mod runtime;
 #[cfg(test)]
 mod tests;
@@ -22,6 +24,7 @@ pub(crate) use validate::Validated;
 
 use self::environment::Environment;
 use self::input::Findings;
+use self::runtime::Connectors;
 use self::tree::{Item, Place};
 use super::reader::words;
 use super::{ConfigError, ConfigErrors, IggyConnector};
@@ -47,7 +50,8 @@ struct Translation {
     root: Item,
     refused: Vec<RefusedSource>,
     warnings: Vec<ConfigError>,
-    config_dir: Place,
+    /// The key that says where the connectors are.
+    origin: Place,
 }
 
 /// Translates the runtime's file and its connectors. Errors are those that stop every source.
@@ -57,14 +61,21 @@ fn translate(
     findings: Findings,
 ) -> Result<Translation, ConfigErrors> {
     let runtime = runtime::read(file, environment, &findings);
-    let files =
-        runtime.config_dir.iter().flat_map(|it| directory::read(it, environment, &findings));
-    let files: Vec<_> = files.collect();
+    let (files, origin) = match &runtime.connectors {
+        Some(Connectors::Directory(path)) => {
+            (directory::read(path, environment, &findings), path.place.clone())
+        }
+        Some(Connectors::Provider(provider)) if findings.errors.borrow().is_empty() => {
+            let files = provider.sources(environment, &findings).map_err(ConfigErrors::remote)?;
+            (files, provider.base_url.place.clone())
+        }
+        _ => Default::default(),
+    };
     let errors = findings.errors.take();
     if !errors.is_empty() {
         return Err(ConfigErrors::new(errors));
     }
-    let runtime::Runtime { mut root, config_dir, state_path, mut native_sources } = runtime;
+    let runtime::Runtime { mut root, state_path, mut native_sources, .. } = runtime;
     let (mut sources, mut clusters) = (root.place.table(), root.place.table());
     let mut refused: Vec<RefusedSource> = Vec::new();
     for file in files {
@@ -90,8 +101,7 @@ fn translate(
     root.put("clusters", clusters);
     root.put("sources", sources);
     root.put("sources", native_sources);
-    let config_dir = config_dir.map(|it| it.place).unwrap_or_default();
-    Ok(Translation { root, refused, warnings: findings.warnings.take(), config_dir })
+    Ok(Translation { root, refused, warnings: findings.warnings.take(), origin })
 }
 
 /// The key itself if it is a usable name, and else a readable part and a hash of it. The name

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use super::DESTINATION;
 use super::environment::{Environment, PREFIX};
 use super::input::{Findings, Input};
+use super::provider::Provider;
 use super::tree::{Item, Value};
 use crate::config::reader::words;
 
@@ -24,11 +25,17 @@ pub(super) struct Runtime {
     /// `daemon`, `admin` and `clusters` of a file of ours.
     pub root: Item,
     /// `None` after an error.
-    pub config_dir: Option<Item>,
+    pub connectors: Option<Connectors>,
     /// Iggy's state directory, as an absolute path.
     pub state_path: PathBuf,
     /// `[tidegate.sources]`, whose keys are added to those of the translation.
     pub native_sources: Item,
+}
+
+/// Where the connectors are configured.
+pub(super) enum Connectors {
+    Directory(Item),
+    Provider(Box<Provider>),
 }
 
 pub(super) fn read(file: Item, environment: &Environment<'_>, findings: &Findings) -> Runtime {
@@ -48,12 +55,12 @@ pub(super) fn read(file: Item, environment: &Environment<'_>, findings: &Finding
     clusters.put(DESTINATION, read_cluster(input.table("iggy")));
     root.put("clusters", clusters);
     read_telemetry(input.table("telemetry"));
-    let config_dir = read_provider(input.table("connectors"));
+    let connectors = read_connectors(input.table("connectors"));
     let mut native = input.table("tidegate");
     let native_sources = native.table("sources").rest;
     native.rest.entries().iter().for_each(|(key, item)| root.put(key, item.clone()));
     input.finish();
-    Runtime { root, config_dir, state_path, native_sources }
+    Runtime { root, connectors, state_path, native_sources }
 }
 
 /// The path of the state directory.
@@ -70,17 +77,15 @@ fn read_state(mut state: Input<'_>) -> Item {
     path
 }
 
-/// The directory of the connector files.
-fn read_provider(mut connectors: Input<'_>) -> Option<Item> {
-    if let ("http", place) = connectors.word("config_type", &["local", "http"]) {
-        let advice = "save the active configurations as files, and set \"local\" and config_dir";
-        let said = words("the HTTP config provider is not available", "\"local\"", advice);
-        connectors.findings.fail(&place, said);
-        return None;
-    }
-    let directory = connectors.require("config_dir", Input::filled);
-    connectors.finish();
-    directory
+fn read_connectors(mut input: Input<'_>) -> Option<Connectors> {
+    let connectors = if input.word("config_type", &["local", "http"]).0 == "http" {
+        input.skip(&["config_dir"]);
+        Provider::read(&mut input).map(|it| Connectors::Provider(Box::new(it)))
+    } else {
+        input.require("config_dir", Input::filled).map(Connectors::Directory)
+    };
+    input.finish();
+    connectors
 }
 
 fn read_cluster(mut iggy: Input<'_>) -> Item {

@@ -1,7 +1,11 @@
 //! The translation of files in memory. Nothing here connects or listens.
 
-use std::collections::BTreeMap;
+mod provider;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -9,6 +13,7 @@ use proptest::test_runner::RngSeed;
 use super::environment::Disk;
 use super::*;
 use crate::config::{Config, Credentials, FieldValue, Transform};
+use crate::http_client::Failure;
 use crate::secret::Secret;
 
 const RUNTIME: &str = "[connectors]\nconfig_dir = \"c\"\n";
@@ -20,6 +25,9 @@ struct Setup {
     runtime: String,
     files: BTreeMap<PathBuf, String>,
     variables: Vec<(String, String)>,
+    /// The provider's next replies, and the requests and pauses so far.
+    replies: RefCell<VecDeque<Result<Vec<u8>, Failure>>>,
+    calls: RefCell<Vec<String>>,
 }
 
 impl Disk for Setup {
@@ -34,6 +42,21 @@ impl Disk for Setup {
 
     fn is_file(&self, path: &Path) -> bool {
         self.files.contains_key(path)
+    }
+
+    fn download(
+        &self,
+        url: &Secret,
+        headers: &[(String, Secret)],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Failure> {
+        let headers = Vec::from_iter(headers.iter().map(|it| (&it.0, it.1.expose())));
+        self.calls.borrow_mut().push(format!("{} {headers:?} {timeout:?}", url.expose()));
+        self.replies.borrow_mut().pop_front().expect("a reply")
+    }
+
+    fn pause(&self, time: Duration) {
+        self.calls.borrow_mut().push(format!("{time:?}"));
     }
 }
 
@@ -61,7 +84,8 @@ impl Setup {
     fn load(&self) -> Result<Validated, ConfigErrors> {
         let findings = Findings::default();
         let environment = Environment::new(self, "/w/d".into(), self.variables.clone(), &findings);
-        let file = Item::parse(&format!("{}\n{RUNTIME}", self.runtime), "config.toml")?;
+        let connectors = if self.runtime.contains("[connectors]") { "" } else { RUNTIME };
+        let file = Item::parse(&format!("{}\n{connectors}", self.runtime), "config.toml")?;
         validate::validate(translate(file, &environment, findings)?, &environment, true)
     }
 
@@ -229,7 +253,7 @@ fn an_error_of_the_reader_names_the_place_that_the_user_wrote() {
 #[test]
 fn errors_of_the_runtime_or_of_every_source_stop_the_start() {
     let provider = Setup::new().variable("CONNECTORS_CONFIG_TYPE", "http");
-    assert!(provider.errors().contains("the HTTP config provider is not available"));
+    assert!(provider.errors().contains("connectors.base_url: the key is missing"));
     assert!(Setup::new().runtime("state.storage = \"http\"").errors().contains("state.storage"));
     assert!(with("password = hunter2").errors().starts_with("c/x.toml:1:"));
     assert!(Setup::default().errors().contains("connectors.config_dir: no source is enabled"));

@@ -23,7 +23,7 @@ pub(super) fn validate(
     secrets: &dyn Secrets,
     credentials: bool,
 ) -> Result<Validated, ConfigErrors> {
-    let Translation { mut root, mut refused, mut warnings, config_dir } = translation;
+    let Translation { mut root, mut refused, mut warnings, origin } = translation;
     // Every round but the last removes a source.
     loop {
         for RefusedSource { key, identity, .. } in &mut refused {
@@ -35,8 +35,8 @@ pub(super) fn validate(
         let sources = root.get("sources").map_or(&[][..], Item::entries);
         let refusals = || refused.iter().flat_map(|it| it.errors.clone()).collect::<Vec<_>>();
         if sources.is_empty() {
-            let advice = "add a file with type = \"source\" and enabled = true to the directory";
-            let none = config_dir.finding(words("no source is enabled", "at least one", advice));
+            let advice = "add a connector with type = \"source\" and enabled = true";
+            let none = origin.finding(words("no source is enabled", "at least one", advice));
             return Err(ConfigErrors::new(if refused.is_empty() {
                 vec![none]
             } else {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use ureq::http::Uri;
+use ureq::http::{HeaderName, Uri};
 
 use super::Transform;
 use super::route::RouteTransform;
@@ -19,7 +19,7 @@ use crate::config::{DeliveryPlan, Secrets, secret};
 use crate::secret::Secret;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest `mapping_auth_header`, bytes. Signed tokens are far longer than passwords.
+/// Longest value of a header, bytes. Signed tokens are far longer than passwords.
 const MAX_HEADER_BYTES: usize = 8192;
 
 /// Where a mapping is fetched from.
@@ -31,11 +31,11 @@ pub(crate) struct MappingUrl {
     pub shown: String,
     /// The limit for the whole request.
     pub timeout: Duration,
-    authorization: Option<Authorization>,
+    headers: Vec<(String, HeaderValue)>,
 }
 
 #[derive(Clone, Debug)]
-enum Authorization {
+enum HeaderValue {
     Value(Secret),
     /// As written, from a file that was loaded without credentials.
     Unexpanded(Secret),
@@ -44,66 +44,87 @@ enum Authorization {
 impl MappingUrl {
     /// Reads `mapping_url` and its companions from the table of the route transform.
     pub(super) fn read(table: &Section<'_>) -> Option<MappingUrl> {
-        for key in ["mapping_auth_header", "mapping_timeout"] {
+        for key in ["mapping_auth_header", "mapping_headers", "mapping_timeout"] {
             if table.has(key) && !table.has("mapping_url") {
                 let advice = "add mapping_url, or remove the key";
                 table.fail(key, words(format!("{key} without mapping_url"), "both", advice));
             }
         }
         let timeout = table.interval("mapping_timeout");
-        let authorization = read_authorization(table);
+        let headers = read_headers(table);
         let Text { value, shown } = table.text("mapping_url")?;
         let timeout = table.or("mapping_timeout", timeout, DEFAULT_TIMEOUT);
         let url = Secret::from(value);
-        let is_http = |uri: Uri| {
-            let has_host = uri.host().is_some_and(|host| !host.is_empty());
-            has_host && matches!(uri.scheme_str(), Some("http" | "https"))
-        };
-        if !url.expose().parse().is_ok_and(is_http) {
+        if origin(url.expose()).is_none() {
             let expected = "a URL such as \"https://config.internal/routes.json\"";
             let advice = "correct the URL; it is not shown here";
             table.fail("mapping_url", words("not an HTTP or HTTPS URL", expected, advice));
             return None;
         }
-        Some(MappingUrl { url, shown: redact(&shown), timeout, authorization })
+        Some(MappingUrl { url, shown: redact(&shown), timeout, headers })
     }
 
-    /// The value of the `Authorization` header, or why it cannot be read.
-    pub fn authorization(&self, secrets: &dyn Secrets) -> Result<Option<Secret>, String> {
-        match &self.authorization {
-            None => Ok(None),
-            Some(Authorization::Value(value)) => Ok(Some(value.clone())),
-            Some(Authorization::Unexpanded(raw)) => match secret::expand(raw.expose(), secrets) {
-                Ok(value) => Ok(Some(value.map_or_else(|| raw.clone(), Secret::from))),
-                Err(bad) => Err(format!("mapping_auth_header: {}", bad.seen)),
-            },
-        }
+    /// The headers of the request, or why one cannot be read.
+    pub fn headers(&self, secrets: &dyn Secrets) -> Result<Vec<(String, Secret)>, String> {
+        let header = |(name, value): &(String, HeaderValue)| {
+            let value = match value {
+                HeaderValue::Value(value) => value.clone(),
+                HeaderValue::Unexpanded(raw) => match secret::expand(raw.expose(), secrets) {
+                    Ok(value) => value.map_or_else(|| raw.clone(), Secret::from),
+                    Err(bad) => return Err(format!("the header {name}: {}", bad.seen)),
+                },
+            };
+            Ok((name.clone(), value))
+        };
+        self.headers.iter().map(header).collect()
     }
 }
 
-fn read_authorization(table: &Section<'_>) -> Option<Authorization> {
-    const KEY: &str = "mapping_auth_header";
+/// `mapping_headers`, in which `mapping_auth_header` replaces `Authorization`.
+fn read_headers(table: &Section<'_>) -> Vec<(String, HeaderValue)> {
+    let mut headers = BTreeMap::new();
+    if let Some(all) = table.table("mapping_headers") {
+        for name in all.names() {
+            if HeaderName::try_from(name).is_err() {
+                all.fail(name, words("not a header name", "such as \"api-key\"", "correct it"));
+            }
+            headers.extend(read_header(&all, name).map(|it| (name.to_ascii_lowercase(), it)));
+        }
+    }
+    headers.extend(read_header(table, "mapping_auth_header").map(|it| ("authorization".into(), it)));
+    headers.into_iter().collect()
+}
+
+fn read_header(table: &Section<'_>, key: &str) -> Option<HeaderValue> {
     let refuse = |seen: &str| {
         let expected = format!("1 to {MAX_HEADER_BYTES} printable ASCII characters");
         let advice = "write \"Bearer ${file:/path}\"; the value is not shown here";
-        table.fail(KEY, words(seen, expected, advice));
+        table.fail(key, words(seen, expected, advice));
         None
     };
-    let Some(raw) = table.value(KEY)?.get_ref().as_str() else { return refuse("not a string") };
+    let Some(raw) = table.value(key)?.get_ref().as_str() else { return refuse("not a string") };
     if table.credentials().is_none() {
-        return Some(Authorization::Unexpanded(raw.into()));
+        return Some(HeaderValue::Unexpanded(raw.into()));
     }
-    let Text { value, shown } = table.text(KEY)?;
+    let Text { value, shown } = table.text(key)?;
     let (value, _shown) = (Secret::from(value), Secret::from(shown));
     let is_printable = value.expose().bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if !is_printable || !(1..=MAX_HEADER_BYTES).contains(&value.expose().len()) {
         return refuse("not a valid header value");
     }
-    Some(Authorization::Value(value))
+    Some(HeaderValue::Value(value))
+}
+
+/// Whether an HTTP or HTTPS URL has TLS, its host and its port. `None` for any other text.
+pub(in crate::config) fn origin(url: &str) -> Option<(bool, String, u16)> {
+    let uri: Uri = url.parse().ok()?;
+    let is_tls = uri.scheme_str().filter(|it| matches!(*it, "http" | "https"))? == "https";
+    let host = uri.host().filter(|host| !host.is_empty())?.to_ascii_lowercase();
+    Some((is_tls, host, uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 })))
 }
 
 /// Removes the user information, the query and the fragment.
-fn redact(url: &str) -> String {
+pub(in crate::config) fn redact(url: &str) -> String {
     let url = url.split(['?', '#']).next().unwrap_or_default();
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let authority = rest.split('/').next().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! `kind = "elasticsearch"` and `kind = "influxdb"` with the real binary, against mocks that are
 //! written from the API documentation.
 
-mod mock;
+pub mod mock;
 mod opensearch;
 
 use std::collections::BTreeSet;

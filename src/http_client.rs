@@ -1,0 +1,77 @@
+//! The settings of every HTTP client, and the download of a document.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use ureq::config::Config;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::{Agent, Error};
+
+use crate::secret::Secret;
+
+/// The largest document, in bytes.
+const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
+
+/// Why a download has failed. The text quotes neither the URL nor a header.
+pub(crate) struct Failure {
+    pub cause: String,
+    /// The same request may succeed later.
+    pub is_transient: bool,
+}
+
+/// The body of the reply to a GET, whose status must be 200. Blocks for `timeout` at most.
+pub(crate) fn download(
+    url: &Secret,
+    headers: &[(String, Secret)],
+    timeout: Duration,
+) -> Result<Vec<u8>, Failure> {
+    let describe = |error| {
+        let (cause, is_transient) = match error {
+            Error::Timeout(_) => (format!("no complete reply within {timeout:?}"), true),
+            Error::BodyExceedsLimit(_) => {
+                (format!("the body has more than {MAX_DOCUMENT_BYTES} bytes"), false)
+            }
+            // Its text would quote the URL.
+            Error::BadUri(_) => ("the URL is not valid".to_owned(), false),
+            other => (other.to_string(), true),
+        };
+        Failure { cause, is_transient }
+    };
+    let mut request = Agent::from(config(timeout, true)).get(url.expose());
+    for (name, value) in headers {
+        request = request.header(name, value.expose());
+    }
+    let mut response = request.call().map_err(describe)?;
+    let status = response.status();
+    if status != 200 {
+        let is_transient = matches!(status.as_u16(), 408 | 429 | 500..);
+        return Err(Failure { cause: format!("the server answered {status}"), is_transient });
+    }
+    // The reader fails on reaching its limit, before it sees whether the body ends there.
+    response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES + 1).read_to_vec().map_err(describe)
+}
+
+/// A client that talks to the named host alone: it follows no redirect and uses no proxy. The
+/// host's certificate authorities are loaded only if it `may_use_tls`.
+pub(crate) fn config(timeout: Duration, may_use_tls: bool) -> Config {
+    let roots = may_use_tls.then(|| rustls_native_certs::load_native_certs().certs);
+    config_with_roots(timeout, &roots.unwrap_or_default())
+}
+
+/// As [`config`], for a client that trusts these authorities only.
+pub(crate) fn config_with_roots(timeout: Duration, roots: &[CertificateDer<'_>]) -> Config {
+    let roots = roots.iter().map(|der| Certificate::from_der(der).to_owned());
+    let tls = TlsConfig::builder()
+        .root_certs(RootCerts::from(roots))
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    Agent::config_builder()
+        .tls_config(tls.build())
+        .timeout_global(Some(timeout))
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .proxy(None)
+        .accept("application/json")
+        .user_agent(concat!("tidegate/", env!("CARGO_PKG_VERSION")))
+        .build()
+}
