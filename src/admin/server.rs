@@ -215,7 +215,9 @@ async fn accept_all(listener: Listener, mut certificate: Option<Certificate>, ro
             Listener::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
                 let service = service.clone();
                 match (places.make_room(), certificate.as_mut().map(Certificate::acceptor)) {
-                    (true, Some(tls)) => places.take(|asked| serve_tls(socket, tls, service, asked)),
+                    (true, Some(tls)) => {
+                        places.take(|asked| serve_tls(socket, tls, service, asked))
+                    }
                     (true, None) => places.take(|asked| serve_one(socket, service, asked)),
                     // A reply would need a handshake.
                     (false, Some(_)) => {}
@@ -283,7 +285,9 @@ impl Places {
 /// Serves a connection of a TLS port. A plain request reaches no route, and is told why.
 async fn serve_tls(socket: TcpStream, tls: TlsAcceptor, service: Service, asked: Arc<AtomicBool>) {
     let (deadline, mut first) = (tokio::time::Instant::now() + HEADER_TIMEOUT, [0]);
-    let Ok(Ok(1)) = tokio::time::timeout_at(deadline, socket.peek(&mut first)).await else { return };
+    let Ok(Ok(1)) = tokio::time::timeout_at(deadline, socket.peek(&mut first)).await else {
+        return;
+    };
     if first != [TLS_HANDSHAKE] {
         let refusal = || async {
             (StatusCode::BAD_REQUEST, axum::Json(serde_json::json!({ "error": NEEDS_TLS })))

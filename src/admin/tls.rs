@@ -31,7 +31,9 @@ impl Certificate {
         if std::mem::replace(&mut self.versions, now) != now {
             match load(&self.files) {
                 Ok(acceptor) => self.acceptor = acceptor,
-                Err(why) => tracing::warn!(why, "the admin interface keeps its earlier certificate"),
+                Err(why) => {
+                    tracing::warn!(why, "the admin interface keeps its earlier certificate")
+                }
             }
         }
         self.acceptor.clone()

@@ -14,7 +14,8 @@ pub(super) fn findings(config: &Config, running: bool) -> Vec<Finding> {
     let mut findings = Vec::from_iter(admin(config));
     for sources in by_address(config) {
         let (key, listener) = (&sources[0].key, &sources[0].listener);
-        findings.extend(listener.tls.as_ref().and_then(|it| unusable(it, &format!("sources.{key}"))));
+        findings
+            .extend(listener.tls.as_ref().and_then(|it| unusable(it, &format!("sources.{key}"))));
         if let Err(error) = bind(listener)
             && !(running && error.kind() == ErrorKind::AddrInUse)
         {

@@ -109,7 +109,8 @@ impl SourceMode {
 pub enum Tables {
     /// `"*"`: all tables of a publication that the operator manages.
     All,
-    /// The listed tables, in the order of the file. An entry named `*` stands for its schema.
+    /// The listed tables, in the order of the file. An entry named `*` stands for its schema,
+    /// and the schema `*` for every schema.
     List(Vec<TableName>),
 }
 
@@ -159,9 +160,15 @@ impl TableName {
         self.name == "*"
     }
 
+    /// Whether this entry of `tables` stands for the tables with its name in all schemas.
+    pub(crate) fn is_in_any_schema(&self) -> bool {
+        self.schema == "*"
+    }
+
     /// Whether this entry of `tables` selects the given table.
     pub(crate) fn covers(&self, schema: &str, name: &str) -> bool {
-        self.schema == schema && (self.name == name || self.is_schema())
+        (self.schema == schema || self.is_in_any_schema())
+            && (self.name == name || self.is_schema())
     }
 
     /// Whether this is the given table.

@@ -35,7 +35,7 @@ pub(crate) struct ColumnRules {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ColumnList {
     /// The name `*` stands for every table of the schema.
-    tables: TableName,
+    pub(super) tables: TableName,
     pub is_include: bool,
     pub columns: Vec<String>,
 }

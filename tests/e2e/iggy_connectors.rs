@@ -154,7 +154,8 @@ fn a_provider_supplies_the_sources_and_a_mapping_at_the_start_and_at_a_reload() 
     let rig = Rig::new();
     let route = "[transforms.route]\ntopic_field = \"title\"\nmapping_url = \"/routes\"";
     let source: toml::Table = (rig.source("load", "json") + route).parse().expect("TOML");
-    let active = |key: &str| serde_json::json!({ "data": { "sources": { key: source } } }).to_string();
+    let active =
+        |key: &str| serde_json::json!({ "data": { "sources": { key: source } } }).to_string();
     let reply = Arc::new(Mutex::new((503, String::new())));
     let current = reply.clone();
     let provider = Mock::start(None, move |request| match request.path.as_str() {

@@ -160,7 +160,7 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     let settings = settings.map_err(|error| error.to_string())?;
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
     for table in &plan.tables {
-        let query = settings.simple(&catalog::query(table));
+        let query = settings.simple(&catalog::query(plan, table));
         let description = answer(link, PgCommand::Query(query)).await?;
         match TableCheck::new(plan, table, description) {
             Ok(check) => {

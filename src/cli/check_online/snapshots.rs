@@ -63,7 +63,8 @@ async fn tables<'p>(
     if let (true, Tables::List(listed)) = (tables.is_empty(), &plan.tables) {
         // That list has no partitioned table, and `listed` no table of a pattern.
         let all = catalog::read_tables(&rows(link, catalog::tables_sql(None)).await?)?;
-        let all = all.into_iter().map(|(_, table)| table).chain(listed.iter().cloned());
+        let listed = listed.iter().filter(|entry| !entry.is_in_any_schema()).cloned();
+        let all = all.into_iter().map(|(_, table)| table).chain(listed);
         tables.extend(all.map(|table| (table, None)));
     }
     tables.retain(|table, _| plan.tables.includes(&table.schema, &table.name));

@@ -81,7 +81,8 @@ impl<'a> LocalMirror<'a> {
         let state = |error: StateDirError| (Exit::State, error.to_string());
         let connect = || {
             let (admin, token_file) = (args.admin.clone(), args.token_file.clone());
-            let daemon = SourceHandle::new(key, &args.config, admin, token_file, args.ca_file.clone())?;
+            let daemon =
+                SourceHandle::new(key, &args.config, admin, token_file, args.ca_file.clone())?;
             daemon.status().map(|_| daemon)
         };
         let unusable = |(exit, why): Failure| {

@@ -93,7 +93,12 @@ impl Provider {
             self.authenticate_mapping(&mut file.table);
             Some(file)
         };
-        Ok(Input::new(environment, findings, all, None).rest.entries().iter().filter_map(file).collect())
+        Ok(Input::new(environment, findings, all, None)
+            .rest
+            .entries()
+            .iter()
+            .filter_map(file)
+            .collect())
     }
 
     fn download(&self, environment: &Environment<'_>) -> Result<Vec<u8>, String> {
@@ -139,7 +144,9 @@ impl Provider {
             return;
         };
         let url = match (self.base_url.text(), written.text().unwrap_or_default()) {
-            (Some(base), path) if path.starts_with('/') => [base.trim_end_matches('/'), path].concat(),
+            (Some(base), path) if path.starts_with('/') => {
+                [base.trim_end_matches('/'), path].concat()
+            }
             (_, url) => url.to_owned(),
         };
         if origin(&url) != origin(self.url.expose()) {
@@ -159,14 +166,15 @@ impl Provider {
 impl Retry {
     fn read(mut retry: Input<'_>) -> Retry {
         let is_enabled = retry.enabled("enabled", true).is_some();
-        let [attempts, multiplier] = [("max_attempts", 3), ("backoff_multiplier", 2_u64)].map(|it| {
-            let item = retry.typed_or(it.0, it.1);
-            item.literal().unwrap_or_else(|| {
-                let said = words("not a count", "a whole number", "write it without quotes");
-                retry.findings.fail(&item.place, said);
-                0
-            })
-        });
+        let [attempts, multiplier] =
+            [("max_attempts", 3), ("backoff_multiplier", 2_u64)].map(|it| {
+                let item = retry.typed_or(it.0, it.1);
+                item.literal().unwrap_or_else(|| {
+                    let said = words("not a count", "a whole number", "write it without quotes");
+                    retry.findings.fail(&item.place, said);
+                    0
+                })
+            });
         let (_, first) = duration(&mut retry, "initial_backoff", "1s");
         let (_, longest) = duration(&mut retry, "max_backoff", "30s");
         retry.finish();
@@ -204,7 +212,8 @@ fn item(json: &RawValue, place: Place, depth: usize) -> Result<Item, String> {
     let value = match text.as_bytes().first() {
         _ if depth > MAX_DEPTH => return Err(format!("the reply has over {MAX_DEPTH} levels")),
         Some(b'{') => {
-            let members: BTreeMap<String, &RawValue> = serde_json::from_str(text).map_err(malformed)?;
+            let members: BTreeMap<String, &RawValue> =
+                serde_json::from_str(text).map_err(malformed)?;
             let mut members = Vec::from_iter(members.into_iter().filter(|it| it.1.get() != "null"));
             // Transforms apply in the order of the text.
             members.sort_by_key(|(_, json)| json.get().as_ptr());

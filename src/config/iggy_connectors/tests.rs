@@ -420,6 +420,7 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
     assert_source(
         &postgres("mode = \"polling\"\ntables = [\"a\"]"),
         "kind = \"postgres_poll\"\npoll_interval = \"10s\"\nbatch_size = 1000\n\
+         follow_search_path = true\n\
          envelope = \"iggy\"\nimport_state = \"/w/d/local_state/source_x.state\"",
     );
     assert_source(
@@ -440,7 +441,16 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
         &postgres(routed),
         "routing = { topic_column = \"type\", default_stream = \"s\", default_topic = \"t\" }",
     );
-    assert!(warnings(&postgres(routed)).contains("a name without a schema"));
+    assert_source(
+        &postgres("mode = \"cdc\"\ntables = [\"s.a\", \"a\", \"s.b\"]"),
+        "tables = [\"*.a\", \"s.b\"]",
+    );
+    let with_native = |keys: &str| {
+        let config = postgres(routed).runtime(&format!("[tidegate.sources.x]\n{keys}")).config();
+        config.refusals().unwrap().to_string()
+    };
+    assert!(with_native("decoder = \"pgoutput\"").contains("*.a next to pgoutput"));
+    assert!(with_native("exclude_columns.a = [\"ssn\"]").contains("not cover the other schemas"));
 }
 
 #[test]

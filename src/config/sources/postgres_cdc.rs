@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{SourcePlan, SourceTable, delivery, policy};
 use crate::config::capture_options;
-use crate::config::column_rules::{column_name, label_key};
+use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{Section, Text, Words, short, words};
@@ -35,6 +35,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
     prefixes::route(section, &mut delivery, &options.message_prefixes);
     moves::check_operations(section, &delivery, operations?);
+    check_any_schema(section, tables.as_ref()?, decoder, &delivery.columns);
     let (slot, publication) = names?;
     let capture = CapturePlan {
         key: key.into(),
@@ -65,6 +66,22 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         tests: Vec::new(),
     };
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
+}
+
+/// Refuses an entry `*.name` next to what can only name tables in one schema.
+fn check_any_schema(section: &Section<'_>, tables: &Tables, by: Decoder, columns: &ColumnRules) {
+    let Tables::List(entries) = tables else { return };
+    for entry in entries.iter().filter(|entry| entry.is_in_any_schema()) {
+        let list = columns.lists.iter().find(|list| list.tables.name == entry.name);
+        let seen = match (by, list) {
+            (Decoder::PgOutput, _) => "pgoutput, whose publication cannot have it".to_owned(),
+            (_, Some(list)) => format!("{list}, which would not cover the other schemas"),
+            _ => continue,
+        };
+        let advice = "list each table with its schema";
+        section
+            .fail("tables", words(format!("{entry} next to {seen}"), "\"schema.table\"", advice));
+    }
 }
 
 /// `decoder`, `streaming` as far as it can be used, and `binary`.
@@ -268,8 +285,12 @@ pub(super) fn read_numeric_as_string(section: &Section<'_>) -> bool {
     policy(section, "numeric_as", &[("number", false), ("string", true)])
 }
 
-/// Parses a table name, or `schema.*`.
+/// Parses a table name, `schema.*` or `*.name`.
 fn parse_entry(text: &Text) -> Result<TableName, Words> {
+    let entry = TableName::parse(&text.value).ok().filter(|_| text.value.starts_with("*."));
+    if let Some(entry) = entry.filter(|entry| !entry.name.contains('*')) {
+        return Ok(entry);
+    }
     let entry = TableName::parse(&text.value).ok().filter(|_| text.value.ends_with(".*"));
     match entry.filter(|entry| entry.is_schema() && !entry.schema.contains('*')) {
         Some(entry) if entry.schema.starts_with("pg_") || entry.schema == "information_schema" => {
@@ -281,11 +302,16 @@ fn parse_entry(text: &Text) -> Result<TableName, Words> {
     }
 }
 
+/// Whether `text` is a table's name without a schema.
+pub(in crate::config) fn is_bare(text: &str) -> bool {
+    TableName::parse(&format!("schema.{text}")).is_ok()
+}
+
 /// Parses a table name.
 pub fn parse_table(text: &Text) -> Result<TableName, Words> {
     let advice = if text.value.contains('*') {
-        "list the tables one by one; the only pattern is \"schema.*\", in the tables of a source \
-         with kind = \"postgres_cdc\""
+        "list the tables one by one; the only patterns are \"schema.*\" and \"*.table\", in the tables of \
+         a source with kind = \"postgres_cdc\""
     } else {
         "write schema.table; double quotes around a part that has a dot in it"
     };

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use self::custom_query::Token;
 use super::postgres_cdc::{
-    column, parse_table, read_connection, read_envelope, read_numeric_as_string, read_table_list,
+    column, is_bare, parse_table, read_connection, read_envelope, read_numeric_as_string,
+    read_table_list,
 };
 use super::{SourcePlan, SourceTable, delivery};
 use crate::config::column_rules::ColumnRules;
@@ -32,6 +33,8 @@ pub(crate) struct PollPlan {
     pub tables: Vec<TableName>,
     /// Their spelling in the file, by which Iggy's source names them in payloads and in its state.
     pub written_tables: Vec<String>,
+    /// Those that are written without a schema, if the role's `search_path` is to find them.
+    pub searched_tables: Vec<TableName>,
     pub tracking_column: String,
     /// Breaks ties of the tracking column. `None`: the table's primary key does.
     pub primary_key_column: Option<String>,
@@ -89,16 +92,20 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let include_metadata = section.boolean_or("include_metadata", true);
     let snake_case_columns = section.boolean_or("snake_case_columns", false);
     let numeric_as_string = read_numeric_as_string(section);
+    let follows_path = section.boolean_or("follow_search_path", false);
     let delivery = delivery::read(table, routing)?;
     let ((envelope, dialect), tables) = (envelope?, tables?);
     let delivery = DeliveryPlan { dialect, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;
+    let searched = tables.iter().zip(&written).filter(|(_, (_, text))| is_bare(&text.value));
+    let searched_tables = searched.filter(|_| follows_path).map(|it| it.0.clone()).collect();
     let routing = &delivery.routing;
     let routed = [&routing.topic_column, &routing.stream_column, &routing.partition_key_column];
     let plan = PollPlan {
         postgres: Arc::new(postgres?.into_pooled()),
         tables,
         written_tables: written.into_iter().map(|(_, text)| text.value).collect(),
+        searched_tables,
         tracking_column,
         primary_key_column,
         poll_interval,

@@ -91,7 +91,8 @@ fn read_headers(table: &Section<'_>) -> Vec<(String, HeaderValue)> {
             headers.extend(read_header(&all, name).map(|it| (name.to_ascii_lowercase(), it)));
         }
     }
-    headers.extend(read_header(table, "mapping_auth_header").map(|it| ("authorization".into(), it)));
+    headers
+        .extend(read_header(table, "mapping_auth_header").map(|it| ("authorization".into(), it)));
     headers.into_iter().collect()
 }
 

@@ -99,7 +99,8 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
 /// The most tables that are remembered; `None` if none are.
 fn capacity(tables: &Tables) -> Option<usize> {
     let Tables::List(listed) = tables else { return None };
-    Some(listed.len() + MAX_FORMER + tables.schemas().next().map_or(0, |_| MAX_TABLES))
+    let has_pattern = listed.iter().any(|entry| entry.is_schema() || entry.is_in_any_schema());
+    Some(listed.len() + MAX_FORMER + if has_pattern { MAX_TABLES } else { 0 })
 }
 
 /// The OIDs of the tables that were captured by their schema.

@@ -4,12 +4,13 @@
 use super::columns::excluded_key;
 use super::key::Key;
 use super::progress::Identity;
+use super::settings;
 use super::sql::table_name;
 use super::tracking::{HELD_ROWS, Rule};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres_cdc::setup::fixes::quoted;
 use crate::ingest::postgres_cdc::setup::{Finding, Level};
-use crate::pg_wire::query::{Rows, quote_literal};
+use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
 use crate::status::advice::sql_name;
 
 /// Columns of a primary key. The checkpoint holds their names.
@@ -35,10 +36,14 @@ const MAY_READ_WAL: &str = "to_regproc('aurora_version') IS NULL AND NOT EXISTS 
      AND NOT has_function_privilege(oid, 'EXECUTE'))";
 
 /// One row for each column of the table.
-pub(crate) fn query(table: &TableName) -> String {
-    let name = quote_literal(&table_name(table));
+pub(crate) fn query(plan: &PollPlan, table: &TableName) -> String {
+    let (search, oid) = match plan.searched_tables.contains(table) {
+        true => (settings::search(&quote_identifier(&table.name)), settings::FOUND.to_owned()),
+        false => (String::new(), format!("to_regclass({})", quote_literal(&table_name(table)))),
+    };
     format!(
-        "SELECT c.oid, c.relkind IN ('r', 'p') AS is_table, pg_is_in_recovery() AS is_standby, \
+        "{search}SELECT (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) AS schema, \
+         c.oid, c.relkind IN ('r', 'p') AS is_table, pg_is_in_recovery() AS is_standby, \
          (SELECT system_identifier FROM pg_control_system()) AS system_id, \
          (SELECT oid FROM pg_database WHERE datname = current_database()) AS database, \
          c.relkind = 'r' AND c.relhassubclass AS has_children, \
@@ -78,7 +83,7 @@ pub(crate) fn query(table: &TableName) -> String {
           AND pg_get_expr(d.adbin, d.adrelid) LIKE 'nextval(%::regclass)' \
           UNION ALL SELECT objid FROM pg_depend WHERE refclassid = 'pg_class'::regclass \
           AND refobjid = c.oid AND refobjsubid = a.attnum AND deptype = 'i') LIMIT 1) s ON true \
-         WHERE c.oid = to_regclass({name}) ORDER BY a.attnum"
+         WHERE c.oid = {oid} ORDER BY a.attnum"
     )
 }
 
@@ -117,7 +122,10 @@ impl Column {
 /// A table that can be polled.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
+    /// Where the table is.
     pub table: TableName,
+    /// Its name in the plan, which is in `public` if the `search_path` has found it.
+    pub listed: TableName,
     pub identity: Identity,
     pub columns: Vec<Column>,
     /// The tracking column, followed by the other columns of the primary key.
@@ -135,12 +143,22 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Reads the answer to [`query`], or says why the table cannot be polled.
-    pub fn new(plan: &PollPlan, table: &TableName, answer: &[Rows]) -> Result<Layout, Finding> {
+    pub fn new(plan: &PollPlan, listed: &TableName, answer: &[Rows]) -> Result<Layout, Finding> {
         let columns: Vec<Column> = answer.iter().flat_map(columns).collect();
         let Some(oid) = columns.first().and_then(|column| column.number("oid")) else {
-            let fix = "create it, or correct its name in tables";
-            return Err(refusal("table_missing", format!("{table} does not exist"), "", fix));
+            let found = match plan.searched_tables.contains(listed) {
+                true => format!("no schema of the role's search_path has {:?}", listed.name),
+                false => format!("{listed} does not exist"),
+            };
+            return Err(refusal(
+                "table_missing",
+                found,
+                "",
+                "create it, or correct its name in tables",
+            ));
         };
+        let schema = columns[0].get("schema").unwrap_or(&listed.schema).to_owned();
+        let table = &TableName { schema, name: listed.name.clone() };
         let find = |key: &str, name: &str| {
             columns.iter().find(|column| column.name() == name).cloned().ok_or_else(|| {
                 let found = format!("{table} has no column {name:?}");
@@ -172,6 +190,7 @@ impl Layout {
             has_custom_query: plan.custom_query.is_some(),
             rule: Rule::default(),
             table: table.clone(),
+            listed: listed.clone(),
             identity: Identity {
                 system_id: tracking.text("system_id").parse().unwrap_or(0),
                 database: tracking.number("database").unwrap_or(0),
@@ -182,7 +201,7 @@ impl Layout {
             },
             primary_key: names(&primary_key),
             processed: processed.transpose()?,
-            filter: plan.columns.filter(std::slice::from_ref(table)),
+            filter: plan.columns.filter(&[listed.clone(), table.clone()]),
             key,
             columns,
         };

@@ -74,14 +74,14 @@ impl RowEncoder {
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let route = batch
-            .bind((&relation.schema, &relation.name), &columns)
+            .bind((&layout.listed.schema, &layout.listed.name), &columns)
             .map_err(|error| unroutable(&relation.schema, &relation.name, &error))?;
         // A RowDescription gives the type beneath a domain.
         let kept = fields.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
         let route =
             route.with_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
         let mut names = plan.tables.iter().zip(&plan.written_tables);
-        let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.table);
+        let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.listed);
         Ok(RowEncoder {
             description: description.to_vec(),
             ids,

@@ -351,7 +351,8 @@ impl PostgresPoll {
 
     /// The acked and the durable positions of all tables as text.
     fn positions(&self) -> [String; 2] {
-        let all: Vec<_> = self.tables.iter().map(|it| (&it.name, it.progress.describe())).collect();
+        let all: Vec<_> =
+            self.tables.iter().map(|it| (it.place(), it.progress.describe())).collect();
         [0, 1].map(|which| {
             let parts = all.iter().map(|(name, texts)| format!("{name} {}", texts[which]));
             position_text(&parts.collect::<Vec<_>>())

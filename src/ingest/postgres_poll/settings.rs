@@ -32,6 +32,19 @@ pub(super) const ROLE_PATH_AND_ZONE: &str = "SELECT WHERE pg_catalog.concat(\
     pg_catalog.set_config('search_path', NULL, true), \
     pg_catalog.set_config('TimeZone', NULL, true)) IS NULL";
 
+/// The OID that [`search`] has found, or NULL.
+pub(super) const FOUND: &str = "nullif(current_setting('tidegate.found'), '')::oid";
+
+/// Statements that look a quoted name up in the role's `search_path`, and return no row.
+pub(super) fn search(name: &str) -> String {
+    format!(
+        "{ROLE_PATH}; SELECT WHERE pg_catalog.set_config('tidegate.found', pg_catalog.concat(\
+         pg_catalog.to_regclass({})::pg_catalog.oid), true) IS NULL; \
+         SELECT WHERE pg_catalog.set_config('search_path', '', true) IS NULL; ",
+        quote_literal(name)
+    )
+}
+
 /// The statement that applies the settings on one server.
 pub(crate) struct Settings {
     sql: String,

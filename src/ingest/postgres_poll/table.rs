@@ -151,7 +151,7 @@ impl Table {
             return None;
         }
         let Some(layout) = self.layout.as_ref().filter(|_| self.is_described) else {
-            return Some(Request::Describe(catalog::query(&self.name)));
+            return Some(Request::Describe(catalog::query(&self.plan, &self.name)));
         };
         let (plan, is_destructive) = (&*self.plan, self.plan.is_destructive());
         if !self.is_prepared {
@@ -228,6 +228,11 @@ impl Table {
         cx.request(Action::CountError(error.1.clone()));
         self.restart();
         (self.error, self.due_at) = (Some(error), cx.now.mono + self.plan.retry_interval);
+    }
+
+    /// Where the table is, as far as that is known.
+    pub fn place(&self) -> &TableName {
+        self.layout.as_ref().map_or(&self.name, |layout| &layout.table)
     }
 
     pub fn handle_description(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {

@@ -75,12 +75,12 @@ fn serve(stream: impl Read + Write, handler: &Handler) -> io::Result<()> {
         let mut headers = head.lines().filter_map(|line| line.split_once(": "));
         headers.find(|it| it.0.eq_ignore_ascii_case(name)).unwrap_or_default().1.to_owned()
     };
-    let mut body = vec![0; header("content-length").parse().map_err(io::Error::other)?];
+    let mut body = vec![0; header("content-length").parse().unwrap_or(0)];
     stream.read_exact(&mut body)?;
     let (status, body) = handler(Request {
         path: head.split(' ').nth(1).unwrap_or_default().to_owned(),
         authorization: header("authorization"),
-        body: serde_json::from_slice(&body)?,
+        body: if body.is_empty() { Value::Null } else { serde_json::from_slice(&body)? },
     });
     let headers =
         format!("content-length: {}\r\nconnection: close\r\nlocation: /other", body.len());

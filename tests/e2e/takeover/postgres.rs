@@ -122,6 +122,43 @@ fn check_names_the_tables_of_other_schemas_that_iggys_source_would_send() {
 }
 
 #[test]
+fn a_capture_sends_a_name_from_every_schema_also_from_a_new_one() {
+    let sql = "create schema a; create table a.t (id int primary key); create schema v; \
+               create view v.t as select 1; create table u (like a.t including all)";
+    let mut stage =
+        Stage::new(sql, &format!("{BOUND}\ndecoder = \"test_decoding\"\ntables = [\"*.t\"]"));
+    stage.cluster.clear();
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into a.t values (1); insert into u values (2)");
+    stage.pg.sql(
+        "create schema b; create table b.t (like u including all); insert into b.t values (3)",
+    );
+    stage.wait_for(&mut daemon, "rows", 2);
+    daemon.stop();
+    let (code, said) = super::run(&stage.home, &["check"]);
+    assert_eq!(code, 0, "{said}");
+    stage.pg.sql("insert into b.t values (4); drop schema b cascade");
+    stage.pg.sql("create table t (like u including all); insert into t values (5)");
+    assert_eq!(rows(&deliver(&stage, 4)), ["t 1", "t 3", "t 4", "t 5"]);
+}
+
+#[test]
+fn polling_can_follow_the_search_path() {
+    let sql = "create schema a; create table a.t (id int primary key); \
+               create table t (like a.t including all); create table u (like t including all); \
+               insert into a.t values (1), (2); insert into t values (9); insert into u values (3); \
+               do $$ begin execute format('alter database %I set search_path = a, public', \
+               current_database()); end $$";
+    let mut stage = polling(sql, "tables = [\"t\", \"u\"]\nfollow_search_path = true");
+    import(&mut stage, &[("t", "1")]);
+    assert_eq!(rows(&deliver(&stage, 2)), ["t 2", "u 3"]);
+    assert!(super::run(&stage.home, &["state", "show"]).1.contains("a.t (2)"));
+    stage.pg.sql("drop table public.u");
+    let (code, said) = super::run(&stage.home, &["check"]);
+    assert!(code != 0 && said.contains("search_path has \"u\""), "{said}");
+}
+
+#[test]
 fn a_slot_of_iggys_source_is_continued_with_its_payload() {
     let sql = "create schema s; create table s.t (id int primary key, ok bool, n numeric, \
                j jsonb, a int[], tz timestamptz, b bytea, bits bit(3), big text); \

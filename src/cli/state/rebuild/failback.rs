@@ -160,7 +160,9 @@ fn lock<'a>(
 ) -> Result<Store<'a>, Stop> {
     let Some(mut source) = shared else {
         let (admin, token_file) = (args.admin.clone(), args.token_file.clone());
-        let connect = || SourceHandle::new(&args.source, &args.config, admin, token_file, args.ca_file.clone());
+        let connect = || {
+            SourceHandle::new(&args.source, &args.config, admin, token_file, args.ca_file.clone())
+        };
         return Ok(Store::Directory(Box::new(LocalSource::lock(config, &args.source, connect)?)));
     };
     source.require_complete()?;

@@ -3,6 +3,7 @@
 use super::{Input, Payload, Source, put_retries};
 use crate::config::iggy_connectors::tree::{Item, Value};
 use crate::config::reader::words;
+use crate::config::sources::postgres_cdc::is_bare;
 
 const POLLING_KEYS: &[&str] = &[
     "poll_interval",
@@ -48,12 +49,8 @@ fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
         config.findings.fail(&place, said);
     }
     if let Some(Item { value: Value::List(tables), place }) = table.get("tables").cloned() {
-        if tables.iter().filter_map(Item::text).any(|name| !name.contains('.')) {
-            let seen = "a name without a schema means public here, and any schema in Iggy";
-            let advice = "write \"schema.table\" for each table";
-            config.findings.warn(&place, words(seen, "names with their schema", advice));
-        }
-        table.put("tables", tables.is_empty().then(|| place.item("*")));
+        let all = if tables.is_empty() { "*".into() } else { Value::List(in_any_schema(&tables)) };
+        table.put("tables", place.item(all));
     }
     table.put("slot", config.text_or("replication_slot", "iggy_slot"));
     table.set("decoder", "test_decoding");
@@ -64,7 +61,20 @@ fn capture(config: &mut Input<'_>, table: &mut Item) -> Payload {
     Payload::Json
 }
 
+/// In a capture, a name without a schema selects every table that has it. An entry that names one
+/// of those is redundant.
+fn in_any_schema(tables: &[Item]) -> Vec<Item> {
+    let bare: Vec<&str> = tables.iter().filter_map(Item::text).filter(|it| is_bare(it)).collect();
+    let entry = |item: &Item| match item.text() {
+        Some(name) if bare.contains(&name) => Some(item.clone().prefixed("*.")),
+        Some(name) if name.split_once('.').is_some_and(|it| bare.contains(&it.1)) => None,
+        _ => Some(item.clone()),
+    };
+    tables.iter().filter_map(entry).collect()
+}
+
 fn polling(config: &mut Input<'_>, table: &mut Item) -> Payload {
+    table.set("follow_search_path", true);
     table.put("poll_interval", config.interval("poll_interval", "10s", "10s"));
     table.put("batch_size", config.typed_or("batch_size", 1000_u64));
     table.put("tracking_column", config.text_or("tracking_column", "id"));

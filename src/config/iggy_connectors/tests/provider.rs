@@ -37,7 +37,10 @@ fn the_reply_has_the_sources_and_variables_do_not_change_them() {
         .variable("CONNECTORS_TIMEOUT", "3 s")
         .variable("SOURCE_X_ENABLED", "false");
     let Validated { config, text, .. } = setup.load().unwrap();
-    assert_eq!(*setup.calls.borrow(), [r#"https://p.invalid/v1/all?env=a [("api-key", "hush")] 3s"#]);
+    assert_eq!(
+        *setup.calls.borrow(),
+        [r#"https://p.invalid/v1/all?env=a [("api-key", "hush")] 3s"#]
+    );
     assert!(text.expose().contains("source_x.state") && text.expose().contains("max_count = 5"));
     let seen = Vec::from_iter(config.warnings.iter().map(|it| it.seen.as_str()));
     assert_eq!(seen, ["sinks do not run here: \"printer\"", "unknown variable, ignored"]);

@@ -241,7 +241,8 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
     let Tables::List(wanted) = &options.tables else { return Vec::new() };
     let mut findings = Vec::new();
     for name in wanted.iter().filter(|entry| !entry.is_schema()) {
-        let Some(table) = tables.iter().find(|table| table.is_root && table.table == *name) else {
+        let is_it = |it: &&Table| it.is_root && name.covers(&it.table.schema, &it.table.name);
+        let Some(table) = tables.iter().find(is_it) else {
             findings.push(super::names::missing(name, tables, is_published, options));
             continue;
         };

@@ -120,12 +120,13 @@ pub(super) fn missing(
     options: &SetupOptions,
 ) -> Finding {
     let expected = "every table in `tables`";
-    let known = options.known.iter().rfind(|known| name.is(&known.schema, &known.name));
+    let known = options.known.iter().rfind(|known| name.covers(&known.schema, &known.name));
     let known = known.filter(|known| found.iter().all(|table| table.oid != known.oid));
     let Some(KnownTable { oid, custody, .. }) = known else {
         let fix = "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
                    it out";
-        let found = format!("there is no table {name}");
+        let kind = if name.is_in_any_schema() { "logged, unpartitioned table" } else { "table" };
+        let found = format!("there is no {kind} {name}");
         return Finding::refusal("table_missing", found, expected, fix);
     };
     // A name is watched only while a captured table is recorded under it.

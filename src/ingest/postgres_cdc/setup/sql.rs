@@ -145,7 +145,15 @@ impl Which<'_> {
                     // Writing into a String does not fail.
                     let _ = write!(list, "{comma}({schema}, {name})");
                 }
-                format!("(n.nspname, c.relname) IN ({list})")
+                let is_named = format!("(n.nspname, c.relname) IN ({list})");
+                if !tables.iter().any(TableName::is_in_any_schema) {
+                    return is_named;
+                }
+                format!(
+                    "({is_named} OR ('*', c.relname) IN ({list}) AND c.relkind = 'r' \
+                     AND c.relpersistence = 'p' AND {})",
+                    Which::Every.condition()
+                )
             }
             Which::Schemas(entries, decoder) => {
                 let named: Vec<_> = entries.iter().filter(|it| !it.is_schema()).cloned().collect();
