@@ -310,8 +310,8 @@ pub(in crate::config) fn is_bare(text: &str) -> bool {
 /// Parses a table name.
 pub fn parse_table(text: &Text) -> Result<TableName, Words> {
     let advice = if text.value.contains('*') {
-        "list the tables one by one; the only patterns are \"schema.*\" and \"*.table\", in the tables of \
-         a source with kind = \"postgres_cdc\""
+        "list the tables one by one; the only patterns are \"schema.*\" and \"*.table\", in \
+         the tables of a source with kind = \"postgres_cdc\""
     } else {
         "write schema.table; double quotes around a part that has a dot in it"
     };

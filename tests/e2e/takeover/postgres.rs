@@ -146,7 +146,8 @@ fn a_capture_sends_a_name_from_every_schema_also_from_a_new_one() {
 fn polling_can_follow_the_search_path() {
     let sql = "create schema a; create table a.t (id int primary key); \
                create table t (like a.t including all); create table u (like t including all); \
-               insert into a.t values (1), (2); insert into t values (9); insert into u values (3); \
+               insert into a.t values (1), (2); insert into t values (9); \
+               insert into u values (3); \
                do $$ begin execute format('alter database %I set search_path = a, public', \
                current_database()); end $$";
     let mut stage = polling(sql, "tables = [\"t\", \"u\"]\nfollow_search_path = true");

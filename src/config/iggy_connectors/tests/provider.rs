@@ -109,7 +109,9 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_reply_that_parses_is_toml(value in r#"(\[|\]|\{"a":|\}|,|null|-0|1E\+2|1\.5|"\$\{x\}"){1,5}"#) {
+    fn a_reply_that_parses_is_toml(
+        value in r#"(\[|\]|\{"a":|\}|,|null|-0|1E\+2|1\.5|"\$\{x\}"){1,5}"#,
+    ) {
         if let Ok(item) = parse(format!(r#"{{"v":{value}}}"#).as_bytes(), "reply") {
             prop_assert!(Item::parse(&item.node().toml(), "translation").is_ok());
         }
