@@ -20,7 +20,7 @@ const MIRROR_CODE: &str = "shard/mirror control/provision control/provisioning.r
 /// Reasons that the code of all kinds gives only to mirrors, to routed sources, or to every source.
 const MIRRORS: &str = "CUT_OVER CUTTING_OVER TOPIC_CUT_OVER";
 const ROUTED: &str = "CHECKPOINT_UNREADABLE NO_DESTINATION DESTINATION_REFUSED NOT_DURABLE \
-                      DESTINATION_LOST_TAIL";
+                      DESTINATION_LOST_TAIL UNREADABLE";
 const EVERY: &str = "LOGIN_REFUSED PAUSED STATE_UNREADABLE UNAUTHORIZED CLUSTER_TLS_FAILED";
 
 const ROUTE: &str = "transforms.route = { topic_field = 'type', mapping = { a = { stream = 's', \

@@ -101,7 +101,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         Command::PluginHost(args) => plugin::host(&args, level),
         Command::Remote(command) => command.run(json),
         Command::Route(route::RouteAction::Explain(args)) => {
-            route::print_explanation(&args, matches.get_one("payload").cloned())
+            route::print_explanation(&args, route::sample_of(matches))
         }
         Command::Run(args) => serve(level, &args),
         Command::State(action) => action.run(json),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use clap::{Arg, Args, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::report::{self, Class, Finding};
@@ -11,7 +11,7 @@ use super::{Exit, route_mapping};
 use crate::batch::TopicName;
 pub use crate::compat::paths::cli_route::*;
 use crate::config::{Assertion, Config, RoutedPlan, Sample, TableName};
-use crate::fanout::explain::{Explanation, explain_sample};
+use crate::fanout::explain::{Explained, Explanation, explain_sample};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum RouteAction {
@@ -20,9 +20,9 @@ pub(super) enum RouteAction {
 }
 
 /// Arguments of `tidegate route explain`.
-// The released struct cannot grow, so `--payload` is read from the matches.
+// The released struct cannot grow, so `--payload` and `--header` are read from the matches.
 #[derive(Debug, Args)]
-#[command(arg = payload_flag())]
+#[command(arg = payload_flag(), arg = header_flag())]
 pub struct ExplainArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
@@ -52,13 +52,30 @@ fn payload_flag() -> Arg {
     Arg::new("payload").long("payload").value_name("TEXT").allow_hyphen_values(true).help(help)
 }
 
-/// `payload` is the value of `--payload`.
-pub(crate) fn print_explanation(args: &ExplainArgs, payload: Option<String>) -> Exit {
+fn header_flag() -> Arg {
+    let parse = |text: &str| -> Result<(String, String), &'static str> {
+        let (name, value) = text.split_once([':', '=']).ok_or("write \"Name: value\"")?;
+        Ok((name.trim().to_owned(), value.trim().to_owned()))
+    };
+    let help = "A header of the request, or a user header; repeat it for each";
+    let flag = Arg::new("header").long("header").value_name("NAME: VALUE").help(help);
+    flag.action(ArgAction::Append).value_parser(parse)
+}
+
+/// The parts of the sample that [`ExplainArgs`] lacks.
+pub(super) fn sample_of(matches: &ArgMatches) -> Sample {
+    let headers = matches.get_many::<(String, String)>("header");
+    let headers = headers.into_iter().flatten().cloned().collect();
+    Sample { payload: matches.get_one("payload").cloned(), headers, ..Sample::default() }
+}
+
+/// `sample` has the payload and the headers.
+pub(crate) fn print_explanation(args: &ExplainArgs, sample: Sample) -> Exit {
     let config = match Config::load_without_credentials(&args.config) {
         Ok(config) => config,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    match explain(&config, args, payload) {
+    match explain(&config, args, sample) {
         Ok(shown) => {
             report::out(&shown);
             Exit::Ok
@@ -68,11 +85,7 @@ pub(crate) fn print_explanation(args: &ExplainArgs, payload: Option<String>) -> 
 }
 
 /// The report to print.
-fn explain(
-    config: &Config,
-    args: &ExplainArgs,
-    payload: Option<String>,
-) -> Result<String, (Exit, String)> {
+fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String, (Exit, String)> {
     let usage = |message| (Exit::Usage, message);
     let mut source = find(config, &args.source).map_err(usage)?.clone();
     let table = (!args.table.is_empty()).then(|| TableName::parse(&args.table)).transpose();
@@ -83,25 +96,29 @@ fn explain(
             args.table
         ))
     })?;
-    let row = Some(args.row.clone()).filter(|row| !row.is_empty() || payload.is_none());
-    let sample = Sample { table, row, key: args.key.clone(), payload }.fit(&source.delivery);
+    let row = Some(args.row.clone()).filter(|row| !row.is_empty() || sample.payload.is_none());
+    let sample = Sample { table, row, key: args.key.clone(), ..sample }.fit(&source.delivery);
     let sample = sample.map_err(|error| {
         let wanted =
             if source.delivery.has_tables { "--table and --row" } else { "only --payload" };
         usage(format!("source {:?} {error}; give {wanted}", args.source))
     })?;
     route_mapping::fetch(&mut source).map_err(|finding| (Exit::Peer, finding.text()))?;
-    let (explanation, payload) = explain_for(&source, &sample).map_err(usage)?;
-    Ok(match args.json {
-        true => to_json(&args.source, sample.table.as_ref(), &explanation, payload).to_string(),
-        false => text(&explanation, payload),
-    })
+    let messages = explain_for(&source, &sample).map_err(usage)?.into_iter();
+    if !args.json {
+        return Ok(Vec::from_iter(messages.map(|(it, payload)| text(&it, payload))).join("\n\n"));
+    }
+    let json =
+        |(it, payload): Explained| to_json(&args.source, sample.table.as_ref(), &it, payload);
+    let messages: Vec<Value> = messages.map(json).collect();
+    let mut report = messages[0].clone();
+    if source.delivery.splits() {
+        report["messages"] = messages.into();
+    }
+    Ok(report.to_string())
 }
 
-fn explain_for(
-    source: &RoutedPlan,
-    sample: &Sample,
-) -> Result<(Explanation, Option<String>), String> {
+fn explain_for(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {
     explain_sample(&source.delivery, source.rows().as_ref(), sample)
 }
 
@@ -129,13 +146,17 @@ pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
 
 /// Why a test fails, if it does.
 fn failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
-    let (explanation, payload) = match explain_for(source, &test.sample) {
+    let messages = match explain_for(source, &test.sample) {
         Ok(explained) => explained,
         Err(error) => return Some(error),
     };
-    let difference = explanation.differs(&test.expect).or_else(|| {
+    let differs = messages.iter().find_map(|(it, _)| Some((it.differs(&test.expect)?, it)));
+    let (difference, explanation) = differs.or_else(|| {
+        let payloads: Vec<&str> = messages.iter().filter_map(|it| it.1.as_deref()).collect();
+        let payload = (!payloads.is_empty()).then(|| payloads.join("\n"));
         let expected = test.expect_payload.as_ref().filter(|it| Some(*it) != payload.as_ref())?;
-        Some(format!("payload {}, expected {expected}", payload.as_deref().unwrap_or("none")))
+        let seen = payload.as_deref().unwrap_or("none");
+        Some((format!("payload {seen}, expected {expected}"), &messages[0].0))
     })?;
     Some(format!("{difference}; {}", explanation.why.join("; ")))
 }

@@ -145,7 +145,7 @@ impl RouteCommand {
 
 /// Runs the subcommand.
 pub fn run_route(RouteCommand::Explain(args): &RouteCommand) -> Exit {
-    route::print_explanation(args, None)
+    route::print_explanation(args, Default::default())
 }
 
 /// `tidegate state …`

@@ -121,6 +121,7 @@ impl DeliveryPlan {
             columns: Arc::default(),
             transforms: Vec::new(),
             has_tables: true,
+            has_forms: false,
             is_keyed: false,
             copies: Vec::new(),
             by_prefix: Vec::new(),
@@ -154,7 +155,7 @@ fn capture(source: &RoutedPlan) -> Option<Arc<CapturePlan>> {
 
 impl From<RouteTest> for Assertion {
     fn from(RouteTest { path, line, table, row, key, expect }: RouteTest) -> Assertion {
-        let sample = Sample { table: Some(table), row: Some(row), key, payload: None };
+        let sample = Sample { table: Some(table), row: Some(row), key, ..Sample::default() };
         Assertion { path, line, sample, expect, expect_payload: None }
     }
 }

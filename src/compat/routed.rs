@@ -28,9 +28,9 @@ pub fn explain(
     key: &[String],
 ) -> Result<Explanation, String> {
     let (table, row) = (Some(table.clone()), Some(row.to_owned()));
-    let sample = Sample { table, row, key: key.to_vec(), payload: None };
+    let sample = Sample { table, row, key: key.to_vec(), ..Sample::default() };
     explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(plan)), &sample)
-        .map(|(explanation, _)| explanation)
+        .map(|mut messages| messages.swap_remove(0).0)
 }
 
 impl Producer {

@@ -89,11 +89,11 @@ pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;
 pub(crate) use transforms::Transform;
 pub(crate) use transforms::fields::{
-    Assignment, Computed, FieldCondition, FieldFilter, FieldPattern, FieldValue, JsonType,
-    TextPattern, ValuePattern,
+    Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldTransform,
+    FieldValue, JsonType, ObjectEdit, TextPattern, ValuePattern,
 };
 pub(crate) use transforms::mapping::MappingUrl;
-pub(crate) use transforms::route::RouteTransform;
+pub(crate) use transforms::route::{RouteTransform, Selector};
 pub(crate) use wording::nearest;
 
 pub use crate::compat::paths::config::*;

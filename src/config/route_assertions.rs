@@ -20,6 +20,8 @@ pub(crate) struct Sample {
     pub key: Vec<String>,
     /// The payload before the transforms.
     pub payload: Option<String>,
+    /// The headers of the request, or the user headers.
+    pub headers: Vec<(String, String)>,
 }
 
 /// A part that a sample lacks, or that its source cannot use.
@@ -95,7 +97,12 @@ fn read_sample(section: &Section<'_>) -> Option<Sample> {
     let [table, row, payload] = ["table", "row", "payload"].map(optional);
     let key = section.texts("key", "write key = [\"id\"]").unwrap_or_default();
     let table = table?.as_ref().map(parse_table).transpose();
+    let headers = section.table("headers").map(|headers| {
+        let entry = |name: &str| Some((name.to_owned(), headers.text(name)?.value));
+        headers.names().filter_map(entry).collect()
+    });
     Some(Sample {
+        headers: headers.unwrap_or_default(),
         table: table.map_err(|said| section.fail("table", said)).ok()?,
         row: row?.map(|text| text.value),
         key: key.into_iter().map(|(_, text)| text.value).collect(),

@@ -13,7 +13,7 @@ use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
-use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Transform};
+use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform};
 use crate::batch::{SourceKey, TopicName};
 
 /// A source that the routed feed runs: every kind but the mirror.
@@ -135,6 +135,8 @@ pub(crate) struct DeliveryPlan {
     pub transforms: Vec<Transform>,
     /// Its messages are rows of tables.
     pub has_tables: bool,
+    /// Its messages are requests, so one that is not JSON and has no content type may be a form.
+    pub has_forms: bool,
     /// Column 0 of each message is its partition key, a number, wherever the message is routed.
     pub is_keyed: bool,
     /// The destination of each topic of a routed mirror that keeps its topics.
@@ -180,6 +182,21 @@ impl DeliveryPlan {
             Transform::Route(route) => Some(route),
             _ => None,
         })
+    }
+
+    /// What gives the partition key, if a transform does.
+    pub fn partition_key(&self) -> Option<&Selector> {
+        self.transforms.iter().find_map(|transform| transform.selectors()[1])
+    }
+
+    /// The headers that the transforms read.
+    pub fn routing_headers(&self) -> impl Iterator<Item = &str> {
+        self.transforms.iter().flat_map(Transform::selectors).flatten().filter_map(Selector::header)
+    }
+
+    /// Whether one message of the source can become several.
+    pub fn splits(&self) -> bool {
+        self.transforms.iter().any(|transform| matches!(transform, Transform::Split(_)))
     }
 
     /// The destination of each entry in the mapping of the route transform.

@@ -283,6 +283,7 @@ impl Reloader {
         let control = self.control.clone();
         let ran_elsewhere = |key: &str| control.group.iter().any(|it| it.ignores_accept_gap(key));
         self.accept_gap.retain(|source| self.waiting.contains(source) && !ran_elsewhere(source));
+        self.workers.lock().begin_reload(&stopped);
         self.stop(&stopped).await?;
         self.waiting.retain(|source| !stopped.contains(source));
         let locked = follow_commands(Arc::make_mut(&mut config), &started, &mut failed);
@@ -304,6 +305,7 @@ impl Reloader {
         control.advisor.replace(Advisor::new(&config));
         control.security.replace(SecurityFindings::new(&config, control.clock.now()));
         start.apply(&control, &config, &mut self.workers.lock());
+        self.workers.lock().end_reload();
         self.config = config;
 
         // Only another configuration ends a conflict.

@@ -110,7 +110,12 @@ pub fn name(bytes: &[u8]) -> Option<&str> {
 /// Appends a dead letter's user headers: the reason and the intended destination. A name that does
 /// not fit a header is truncated.
 pub fn dead_letter_headers(out: &mut Vec<u8>, reason: Reason, stream: &[u8], topic: &[u8]) {
-    encode_header(out, "tidegate_reason", reason.as_str());
+    reason_headers(out, reason.as_str(), stream, topic);
+}
+
+/// [`dead_letter_headers`], also for a reason that is no [`Reason`].
+pub(super) fn reason_headers(out: &mut Vec<u8>, reason: &str, stream: &[u8], topic: &[u8]) {
+    encode_header(out, "tidegate_reason", reason);
     for (key, value) in [("tidegate_stream", stream), ("tidegate_topic", topic)] {
         truncated_header(out, key, &String::from_utf8_lossy(value));
     }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::admission::{Reason, judge};
 use super::partition::{self, PartitionRequest};
 use super::route::{BoundRoute, Columns};
-use super::transform::route_value;
+use super::transform::selected_text;
 use crate::batch::TopicName;
 use crate::config::{
     DeliveryPlan, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan, TableName,
@@ -35,11 +35,11 @@ const CAP: &str = "tidegate_max_destinations";
 const NO_DESTINATION: &str = "no_destination";
 
 /// Appends the headers that are the same for all letters of a source with this reason.
-pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: Reason) {
+pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str) {
     encode_header(out, SOURCE, &plan.key);
     encode_header(out, ROUTED_BY, &routed_by(plan));
-    encode_header(out, KEYED_BY, &keyed_by(&plan.routing));
-    if reason == Reason::Cap {
+    encode_header(out, KEYED_BY, &keyed_by(plan));
+    if reason == Reason::Cap.as_str() {
         encode_header(out, CAP, &plan.routing.admission.max_destinations.to_string());
     }
 }
@@ -77,7 +77,7 @@ impl Origin {
 /// The settings that read a message's destination.
 fn routed_by(plan: &DeliveryPlan) -> String {
     let RoutingPlan { stream_column, topic_column, .. } = &plan.routing;
-    let field = plan.route().map(|route| route.path.join("."));
+    let field = plan.route().and_then(|route| route.topic.as_ref()).map(ToString::to_string);
     settings([
         ("topic_field", &field),
         ("stream_column", stream_column),
@@ -86,15 +86,16 @@ fn routed_by(plan: &DeliveryPlan) -> String {
 }
 
 /// The settings that read a message's partition key.
-fn keyed_by(routing: &RoutingPlan) -> String {
+fn keyed_by(plan: &DeliveryPlan) -> String {
+    let (routing, chosen) = (&plan.routing, plan.partition_key().map(ToString::to_string));
     let column = &routing.partition_key_column;
     let encoding = column.as_ref().map(|_| format!("{:?}", routing.partition_key_encoding));
     let by = (routing.partition_by == PartitionBy::Identity).then(|| "identity".to_owned());
-    settings([("column", column), ("encoding", &encoding), ("partition_by", &by)])
+    settings([("column", column), ("encoding", &encoding), ("partition_by", &by), ("key", &chosen)])
 }
 
 /// At most the length of a header's value.
-fn settings(all: [(&str, &Option<String>); 3]) -> String {
+fn settings<const N: usize>(all: [(&str, &Option<String>); N]) -> String {
     let set = all.iter().filter_map(|(key, value)| Some(format!("{key}={}", value.as_ref()?)));
     let text = set.collect::<Vec<_>>().join(" ");
     text[..text.floor_char_boundary(255)].to_owned()
@@ -164,7 +165,7 @@ impl<'a> Letter<'a> {
             return Err(reason);
         }
         let is_outside = reason == Reason::PartitionIdOutOfRange.as_str();
-        match self.partition(&plan.routing) {
+        match self.partition(plan) {
             Some(request) => Ok((to, request)),
             None if is_outside => Err(reason),
             None => Ok((to, PartitionRequest::Balanced)),
@@ -172,17 +173,20 @@ impl<'a> Letter<'a> {
     }
 
     fn by_transform(&self, plan: &DeliveryPlan, route: &RouteTransform) -> Option<TopicName> {
+        let Some(selector) = &route.topic else { return route.default.clone() };
         let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
         let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
-        let edits = plan.transforms.iter().any(|it| !matches!(it, Transform::Route(_)));
-        // A field transform may have changed or removed the value, after the route had read it.
-        if recorded.is_none() && is_same && edits {
+        // A letter may lack a request's header, or a field that a later transform has removed.
+        let is_route = |it: &Transform| matches!(it, Transform::Route(_));
+        let may_lack = selector.header().is_some() || !plan.transforms.iter().all(is_route);
+        if recorded.is_none() && is_same && may_lack {
             return self.meant();
         }
-        match recorded.or_else(|| route_value(&route.path, self.payload)) {
+        let read = || selected_text(plan, selector, (self.payload, self.own_headers));
+        match recorded.or_else(|| String::from_utf8(read()?).ok()) {
             Some(value) => route.mapping.get(&value).or(route.default.as_ref()).cloned(),
-            None if edits && self.source().is_none() => self.meant(),
-            None if edits => None,
+            None if may_lack && self.source().is_none() => self.meant(),
+            None if may_lack => None,
             None => default(&plan.routing),
         }
     }
@@ -212,13 +216,19 @@ impl<'a> Letter<'a> {
     }
 
     /// `None` if neither the headers nor the payload have the key.
-    fn partition(&self, routing: &RoutingPlan) -> Option<PartitionRequest> {
+    fn partition(&self, plan: &DeliveryPlan) -> Option<PartitionRequest> {
+        let routing = &plan.routing;
         let recorded = self.header(PARTITION).and_then(|text| match text.split_once(' ') {
             Some(("hash", hash)) => hash.parse().ok().map(PartitionRequest::Hash),
             Some((_, id)) => id.parse().ok().map(PartitionRequest::Id),
             None => Some(PartitionRequest::Balanced),
         });
-        let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(routing);
+        let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(plan);
+        if let Some(selector) = plan.partition_key().filter(|_| !is_same)
+            && let Some(key) = selected_text(plan, selector, (self.payload, self.own_headers))
+        {
+            return Some(PartitionRequest::Hash(partition::hash(&key)));
+        }
         match (recorded.filter(|_| is_same), &routing.partition_key_column) {
             (Some(request), _) => Some(request),
             (None, Some(column)) => {

@@ -19,6 +19,7 @@ use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
+use super::transform::UNREADABLE;
 use crate::batch::TopicName;
 use crate::config::BreakerPlan;
 use crate::iggy_wire::SendTo;
@@ -150,6 +151,7 @@ pub struct Destinations {
     /// The shared record of refused destinations that have no record of their own.
     others: Option<DestId>,
     nowhere: Option<DestId>,
+    unreadable: Option<DestId>,
     /// The default destination, until it gets a message.
     unused: Option<DestId>,
 }
@@ -168,6 +170,7 @@ impl Destinations {
             refused: 0,
             others: None,
             nowhere: None,
+            unreadable: None,
             unused: None,
         }
     }
@@ -237,6 +240,18 @@ impl Destinations {
         let id = self.push(TopicName::new("", ""), Standing::Nowhere);
         self.nowhere = Some(id);
         id
+    }
+
+    /// The record of messages that a transform refuses. They have no destination either.
+    pub(super) fn unreadable(&mut self) -> DestId {
+        let known = self.unreadable;
+        let id = known.unwrap_or_else(|| self.push(TopicName::new("", ""), Standing::Nowhere));
+        *self.unreadable.insert(id)
+    }
+
+    /// Why the messages of a record with [`Standing::Nowhere`] are held.
+    pub(super) fn why_nowhere(&self, id: DestId) -> &'static str {
+        if self.unreadable == Some(id) { UNREADABLE } else { "no_destination" }
     }
 
     /// One record.

@@ -13,13 +13,13 @@ use super::destinations::Destinations;
 use super::naming::{Named, of_boolean};
 use super::partition::PartitionRequest;
 use super::route::{BoundRoute, Columns, Routed, Router};
-use super::transform::{Prepared, Scratch, field_text};
+use super::transform::{Outcome, Prepared, Scratch, UNREADABLE, field_text};
 use super::writer::Message as _;
 use crate::batch::TopicName;
 pub use crate::compat::paths::fanout_explain::*;
 use crate::config::{
     DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,
-    RowFormat, Sample, TableName,
+    RowFormat, Sample, TableName, Transform,
 };
 
 /// The routing decision for a row, with its reasons.
@@ -43,13 +43,16 @@ pub struct Explanation {
     pub why: Vec<String>,
 }
 
-/// Explains a message of any routed source, and returns its payload after the transforms if that is
-/// known. `rows` describes a source that reads tables.
+/// One message, with its payload after the transforms if that is known.
+pub(crate) type Explained = (Explanation, Option<String>);
+
+/// Explains a message of any routed source, or each element of its split; the list is never empty.
+/// `rows` describes a source that reads tables.
 pub(crate) fn explain_sample(
     plan: &Arc<DeliveryPlan>,
     rows: Option<&RowFormat<'_>>,
     sample: &Sample,
-) -> Result<(Explanation, Option<String>), String> {
+) -> Result<Vec<Explained>, String> {
     let (sample, mut why) = payload::without_excluded(plan, sample)?;
     let sample = &sample;
     let (routing, key) = (&plan.routing, &sample.key);
@@ -66,7 +69,9 @@ pub(crate) fn explain_sample(
     let (schema, name) = table.map_or(("", ""), |table| (&table.schema, &table.name));
     let bound = router.bind(&mut known, schema, name, &columns).map_err(|why| why.to_string())?;
     let bound = bound.with_conversions(|at| members[names[at]].is_boolean().then_some(of_boolean));
-    let values = Named::new(&bound, SampleMessage { columns: &texts, payload: "" });
+    let headers = payload::encode_headers(&sample.headers);
+    let message = SampleMessage { columns: &texts, payload: "", headers: &headers };
+    let values = Named::new(&bound, message);
     let partitions = routing.topic_defaults.partitions_count;
     let is_outside = bound.wish(&values).partition(partitions, 0) >= partitions;
     // A source that strips columns has no route transform, so the payload has no say in this.
@@ -81,39 +86,81 @@ pub(crate) fn explain_sample(
     );
     why.extend(rows.and_then(|rows| payload::not_json(rows, &members)));
     let payload = payload_of(plan, rows, sample, &stripped)?;
-    let message = SampleMessage { payload: payload.as_deref().unwrap_or_default(), ..values.row };
+    let message = SampleMessage { payload: payload.as_deref().unwrap_or_default(), ..message };
+    let is_captured = ignored.is_none();
+    let mut trial = Trial { plan, sample, router, known, bound: &bound, stripped, is_captured };
+    let (mut scratch, mut explained) = (Scratch::default(), Vec::new());
+    let step = |it: &Transform, outcome: Outcome<'_>| payload::describe(plan, it, outcome);
     let Ok(mut prepared) =
-        Prepared::new(&bound, message, &mut Scratch::default(), |it, outcome| {
-            why.push(payload::describe(plan, it, outcome));
-        });
-    let (route, message) = (prepared.route, &mut prepared);
-    let routed = router.route(&mut known, route, &message);
-    let destination = match (plan.route(), routed) {
-        (None, _) => destination(routing, table, names_of(&bound, &values), &mut why),
-        (Some(_), Routed::Unmatched(_) | Routed::Dropped(None)) => None,
-        (Some(_), _) => Some(lossy(router.meant(route, &message))),
-    };
-    let partition = partition(routing, route.wish(&message), partitions, key, &mut why);
-    why.extend(move_words(plan, &bound));
-    why.extend(mirror_words(plan));
-    let (verdict, reason) = match ignored {
-        Some(_) => ("drop", Some("not_captured")),
-        None => verdict(routing, routed, is_outside),
-    };
-    why.push(verdict_words(verdict, reason));
-    let dead_letter = routing.admission.dead_letter.clone().filter(|_| verdict == "dead_letter");
-    let explanation = Explanation {
-        destination,
-        partition,
-        partitions,
-        verdict,
-        reason,
-        dead_letter,
-        stripped,
-        why,
-    };
-    let transformed = message.payload().filter(|_| payload.is_some());
-    Ok((explanation, transformed.map(|bytes| String::from_utf8_lossy(bytes).into_owned())))
+        Prepared::new(&bound, message, &mut scratch, |it, outcome| why.push(step(it, outcome)));
+    loop {
+        let (explanation, shown) = trial.explain(&mut prepared, &values, std::mem::take(&mut why));
+        explained.push((explanation, shown.filter(|_| payload.is_some())));
+        if !prepared.next_element(&mut scratch, |it, outcome| why.push(step(it, outcome))) {
+            return Ok(explained);
+        }
+    }
+}
+
+/// Routes the messages that one sample becomes.
+struct Trial<'a> {
+    plan: &'a DeliveryPlan,
+    sample: &'a Sample,
+    router: Router,
+    known: Destinations,
+    bound: &'a BoundRoute,
+    stripped: Vec<String>,
+    is_captured: bool,
+}
+
+impl Trial<'_> {
+    /// `row` has the columns of the sample, and `why` the steps so far.
+    fn explain(
+        &mut self,
+        message: &mut Prepared<'_, SampleMessage<'_>>,
+        row: &impl Columns,
+        mut why: Vec<String>,
+    ) -> Explained {
+        let (plan, routing, route) = (self.plan, &self.plan.routing, message.route);
+        let partitions = routing.topic_defaults.partitions_count;
+        let (mut to, mut id, mut payload) = (None, None, None);
+        let (verdict, reason) = if message.is_nothing() {
+            ("drop", Some("empty_array"))
+        } else if message.decisions.refused.is_some() {
+            (refusal(routing, Reason::TooLarge), Some(UNREADABLE))
+        } else {
+            let routed = self.router.route(&mut self.known, route, &message);
+            let table = self.sample.table.as_ref();
+            to = match (plan.route(), routed) {
+                (None, _) => destination(routing, table, names_of(self.bound, row), &mut why),
+                (Some(_), Routed::Unmatched(_) | Routed::Dropped(None)) => None,
+                (Some(_), _) => Some(lossy(self.router.meant(route, &message))),
+            };
+            let request = route.wish(&message);
+            id = match (plan.partition_key(), request) {
+                (Some(_), PartitionRequest::Hash(_)) => Some(request.partition(partitions, 0)),
+                _ => partition(routing, request, partitions, &self.sample.key, &mut why),
+            };
+            why.extend(move_words(plan, self.bound));
+            why.extend(mirror_words(plan));
+            payload = message.payload().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+            verdict(routing, routed, request.partition(partitions, 0) >= partitions)
+        };
+        let (verdict, reason) =
+            if self.is_captured { (verdict, reason) } else { ("drop", Some("not_captured")) };
+        why.push(verdict_words(verdict, reason));
+        let explanation = Explanation {
+            destination: to,
+            partition: id,
+            partitions,
+            verdict,
+            reason,
+            dead_letter: routing.admission.dead_letter.clone().filter(|_| verdict == "dead_letter"),
+            stripped: self.stripped.clone(),
+            why,
+        };
+        (explanation, payload)
+    }
 }
 
 fn lossy((stream, topic): (&[u8], &[u8])) -> TopicName {
@@ -134,7 +181,8 @@ fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
     };
     let filter = "the sample has no MQTT topic: a real message goes where its subscription says";
     let has_filters = !plan.has_tables && !plan.by_prefix.is_empty();
-    let steps = [(plan.copies.len() > 1, topic), (plan.is_keyed, key), (has_filters, filter)];
+    let has_key = plan.is_keyed && plan.partition_key().is_none();
+    let steps = [(plan.copies.len() > 1, topic), (has_key, key), (has_filters, filter)];
     steps.into_iter().filter(|(applies, _)| *applies).map(|(_, step)| step.to_owned())
 }
 
@@ -300,18 +348,22 @@ fn verdict(
     match routed {
         Routed::Destination(..) if outside => {
             let reason = Reason::PartitionIdOutOfRange;
-            let verdict = match disposition(&routing.admission, reason) {
-                Disposition::Keep => "hold",
-                Disposition::Drop => "drop",
-                Disposition::DeadLetter => "dead_letter",
-            };
-            (verdict, Some(reason.as_str()))
+            (refusal(routing, reason), Some(reason.as_str()))
         }
         Routed::Destination(..) => ("send", None),
         Routed::Held(_, _, reason) => ("hold", Some(reason.as_str())),
         Routed::Unmatched(_) => ("hold", Some("no_destination")),
         Routed::DeadLetter(_, reason) => ("dead_letter", Some(reason.as_str())),
         Routed::Dropped(reason) => ("drop", Some(reason.map_or("no_destination", Reason::as_str))),
+    }
+}
+
+/// The verdict of a message that is refused for this reason.
+fn refusal(routing: &RoutingPlan, reason: Reason) -> &'static str {
+    match disposition(&routing.admission, reason) {
+        Disposition::Keep => "hold",
+        Disposition::Drop => "drop",
+        Disposition::DeadLetter => "dead_letter",
     }
 }
 
@@ -323,6 +375,8 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "invalid_name" => "Iggy has no stream or topic of that name",
         "partition_id_out_of_range" => "the topic has no such partition",
         "not_captured" => return "all that would hold if the table were captured".to_owned(),
+        "empty_array" => return "an empty array makes no message".to_owned(),
+        UNREADABLE => "its payload is sent nowhere",
         "cap" => "max_destinations is reached",
         _ => "nothing names a destination",
     };

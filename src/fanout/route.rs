@@ -5,9 +5,13 @@
 //! `by_table` takes precedence over the columns. A NULL or missing column selects the default
 //! stream or topic. If no rule applies, `on_missing_destination` decides.
 
+mod key;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(super) use self::key::CHOSEN_KEY;
+use self::key::Key;
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::dead_letter::Origin;
 use super::destinations::{DestId, Destinations, Standing};
@@ -98,6 +102,14 @@ impl BoundRoute {
         if plan.is_keyed { BoundRoute { key, ..self } } else { self }
     }
 
+    /// The same route for a message after the transforms, which may have chosen its key.
+    fn with_chosen_key(self, plan: &DeliveryPlan) -> BoundRoute {
+        match plan.partition_key() {
+            Some(_) => BoundRoute { key: Key::Chosen(Box::new(self.key)), ..self },
+            None => self,
+        }
+    }
+
     /// Which partition a row asks for.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
@@ -133,14 +145,6 @@ enum Verdict {
     Refused(Reason, Disposition),
     /// No destination, by policy.
     Missing(OnMissingDestination),
-}
-
-#[derive(Clone, Debug)]
-#[repr(u8)]
-enum Key {
-    None,
-    Column { index: usize, encoding: KeyEncoding },
-    Identity(Vec<usize>),
 }
 
 /// Which group of a destination a row joins.
@@ -232,7 +236,7 @@ impl Router {
             }
             None => BoundRoute::fixed(Verdict::Missing(OnMissingDestination::Default), None),
         };
-        let bind = |to: Option<&TopicName>| bind(to).with_source_key(&plan);
+        let bind = |to: Option<&TopicName>| bind(to).with_source_key(&plan).with_chosen_key(&plan);
         let transforms =
             (!plan.transforms.is_empty()).then(|| Arc::new(Transforms::new(plan.clone(), bind)));
         Router { plan, seen: BTreeMap::new(), dead_letter, reserved, counters, transforms }
@@ -358,7 +362,8 @@ impl Router {
     fn with_transforms(&self, route: BoundRoute) -> BoundRoute {
         let route = route.with_source_key(&self.plan);
         let Some(transforms) = self.transforms.clone() else { return route };
-        BoundRoute { place: Place::Transformed(Box::new(route.clone()), transforms), ..route }
+        let untransformed = Box::new(route.clone().with_chosen_key(&self.plan));
+        BoundRoute { place: Place::Transformed(untransformed, transforms), ..route }
     }
 
     /// The record for a message that the route transform cannot read because of its size: the
@@ -555,29 +560,6 @@ fn admit(plan: &AdmissionPlan, table: &mut Destinations, stream: &[u8], topic: &
         Disposition::Keep => Verdict::Record(table.refuse(stream, topic, reason)),
         policy => Verdict::Refused(reason, policy),
     })
-}
-
-impl Key {
-    fn indexes(&self) -> &[usize] {
-        match self {
-            Key::None => &[],
-            Key::Column { index, .. } => std::slice::from_ref(index),
-            Key::Identity(indexes) => indexes,
-        }
-    }
-
-    fn request(&self, row: &impl Columns) -> PartitionRequest {
-        match self {
-            Key::None => PartitionRequest::Balanced,
-            Key::Column { index, encoding } => match row.text(*index) {
-                Some(text) => partition::wish(*encoding, text),
-                None => PartitionRequest::Balanced,
-            },
-            Key::Identity(indexes) => {
-                partition::identity(indexes.len(), indexes.iter().map(|index| row.text(*index)))
-            }
-        }
-    }
 }
 
 /// Resolves a request for a topic of `partitions`. An out-of-range id is returned for the caller to

@@ -3,10 +3,13 @@
 //! A message is written straight into the record that will be sent. The usual path is inlined into
 //! the source's loop, and it neither copies nor allocates.
 
+mod list;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use super::admission::{Disposition, Reason, dead_letter_headers, disposition};
+pub(crate) use self::list::{Admitted, Refusal};
+use super::admission::{Disposition, Reason, disposition, reason_headers};
 use super::dead_letter::{write_origin, write_source};
 use super::destinations::DestId;
 use super::group::Label;
@@ -16,7 +19,7 @@ use super::producer::refused::{Description, Unverified, remark};
 use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
 use super::stamp::{Position, Stamp};
-use super::transform::Prepared;
+use super::transform::{Prepared, UNREADABLE};
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
@@ -54,7 +57,12 @@ pub(crate) trait Message: Columns {
     /// Appends the encoded user headers.
     fn write_headers(&mut self, _: &mut Vec<u8>) {}
 
-    /// The payload of the dead letter that replaces a message too large to send.
+    /// Further headers in the same encoding, which the transforms read and which are not sent.
+    fn request_headers(&self) -> &[u8] {
+        &[]
+    }
+
+    /// The payload of the dead letter that replaces a message that is too large or unreadable.
     fn key(&self) -> Vec<u8> {
         b"null".to_vec()
     }
@@ -71,32 +79,8 @@ pub(crate) trait Message: Columns {
     fn mark_held(&mut self) {}
 }
 
-/// Why [`BatchWriter::admit_all`] refuses a list of messages.
-#[derive(Debug)]
-pub(crate) struct Refusal {
-    /// The position of the first message that would be held.
-    pub index: usize,
-    /// `None`: that message has no destination.
-    pub reason: Option<Reason>,
-    /// See [`Message::routed_field`].
-    pub field: Option<String>,
-}
-
 /// Where a message is written, with the reason if it is a dead letter.
 type Placement = (DestId, KeyChoice, Option<Reason>);
-
-/// Where each message of a list is written (`None`: it is dropped), and what is counted then.
-pub(crate) struct Admitted(Vec<Option<Placement>>, Outcomes);
-
-impl Admitted {
-    /// The destinations that get a message, each once.
-    pub fn destinations(&self) -> Vec<DestId> {
-        let mut all: Vec<DestId> = self.0.iter().flatten().map(|(dest, ..)| *dest).collect();
-        all.sort_unstable();
-        all.dedup();
-        all
-    }
-}
 
 /// The batch under construction, lent to a source.
 pub(crate) struct BatchWriter<'a> {
@@ -164,17 +148,26 @@ impl<'a> BatchWriter<'a> {
         message: M,
         deferred: &BTreeSet<DestId>,
     ) -> Result<bool, M::Error> {
-        self.transformed(route, message, |writer, route, message| {
+        // Any element of a split could be for such a destination.
+        if self.producer.plan.splits() && !deferred.is_empty() {
+            return Ok(false);
+        }
+        let mut is_appended = true;
+        self.transformed::<M, M::Error>(route, message, |writer, route, message| {
             let counters = writer.producer.router.counters;
-            let routed =
-                message.too_large.is_none().then(|| writer.producer.route(route, &message));
+            let dest = match (message.too_large, message.decisions.refused) {
+                (Some(_), _) => None,
+                (_, Some(_)) => writer.place_unreadable().1,
+                _ => destination(writer.producer.route(route, &message)),
+            };
             writer.producer.router.counters = counters;
-            if routed.and_then(destination).is_some_and(|dest| deferred.contains(&dest)) {
-                message.unparsed = None;
-                return Ok(false);
+            if dest.is_some_and(|dest| deferred.contains(&dest)) {
+                (message.decisions, is_appended) = (Default::default(), false);
+                return Ok(());
             }
-            writer.append_prepared(route, message).map(|()| true)
-        })
+            writer.append_prepared(route, message)
+        })?;
+        Ok(is_appended)
     }
 
     /// The destination of the last message, if the batch has more than `messages` by now.
@@ -187,13 +180,17 @@ impl<'a> BatchWriter<'a> {
     pub fn can_overtake(&self, route: &BoundRoute) -> bool {
         let Producer { plan, queues, .. } = &*self.producer;
         let has_choice = plan.route().is_some() || route.columns.names.iter().any(Option::is_some);
-        has_choice && !queues.is_ordered()
+        has_choice && !queues.is_ordered() && !plan.splits()
     }
 
     /// Every message that was written for this destination in an earlier batch is delivered, also
     /// one that has become a dead letter since, because its partition proved to be missing.
     pub fn delivered_below(&self, dest: DestId) -> u64 {
         let Producer { plan, router, queues, .. } = &*self.producer;
+        if plan.splits() {
+            // The other elements of a message may have gone anywhere.
+            return queues.complete();
+        }
         let by_id = plan.routing.partition_key_encoding == KeyEncoding::PartitionId;
         let dead_letter = router.dead_letter().filter(|_| by_id);
         queues
@@ -227,31 +224,7 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
     ) -> Result<Admitted, Refusal> {
-        let (mut outcomes, mut field) = (self.producer.outcomes.empty(), None);
-        let admit = |(index, message): (usize, M)| {
-            let Ok(routed) = self.transformed(route, message, |writer, route, message| {
-                // It is counted when the message is appended.
-                message.unparsed = None;
-                let routed = writer.route(route, &message, Some(&mut outcomes));
-                if matches!(routed, Routed::Held(..) | Routed::Unmatched(_)) {
-                    field = message.routed_field();
-                }
-                Ok(routed)
-            });
-            match routed {
-                Routed::Destination(dest, choice) => Ok(Some((dest, choice, None))),
-                Routed::DeadLetter(dest, why) => {
-                    Ok(Some((dest, self.producer.any_partition(dest), Some(why))))
-                }
-                Routed::Dropped(_) => Ok(None),
-                Routed::Held(.., reason) => {
-                    Err(Refusal { index, reason: Some(reason), field: field.take() })
-                }
-                Routed::Unmatched(_) => Err(Refusal { index, reason: None, field: field.take() }),
-            }
-        };
-        let places = messages.enumerate().map(admit).collect::<Result<_, _>>()?;
-        Ok(Admitted(places, outcomes))
+        Admitted::of(self, route, messages)
     }
 
     /// Writes the messages that [`BatchWriter::admit_all`] has admitted. Each must fit a frame.
@@ -261,21 +234,44 @@ impl<'a> BatchWriter<'a> {
         messages: impl Iterator<Item = M>,
         admitted: Admitted,
     ) -> Result<(), M::Error> {
-        let edits = route.transforms().is_some_and(|(_, transforms)| transforms.edits());
-        self.producer.outcomes.merge(admitted.1);
-        for (message, place) in messages.zip(admitted.0) {
-            match place {
-                Some((dest, choice, None)) if !edits => {
-                    self.write(route, message, dest, choice, &[])?;
-                }
-                // Transforming again costs less memory than keeping every payload of the list.
-                Some(place) => self.transformed(route, message, |writer, route, message| {
-                    writer.write_admitted(route, message, place)
-                })?,
-                None => {}
-            }
+        admitted.append(self, route, messages)
+    }
+
+    /// The policy for a message that a transform refuses, with the dead-letter topic if it applies.
+    fn unreadable_policy(&self) -> (Disposition, Option<DestId>) {
+        // Like its size, this is a lasting property of the message.
+        let policy = disposition(&self.producer.plan.routing.admission, Reason::TooLarge);
+        (policy, self.producer.router.dead_letter().filter(|_| policy == Disposition::DeadLetter))
+    }
+
+    /// The same, with the record that holds the message if it is held.
+    fn place_unreadable(&mut self) -> (Disposition, Option<DestId>) {
+        match self.unreadable_policy() {
+            (Disposition::Keep, _) => (Disposition::Keep, Some(self.producer.table.unreadable())),
+            other => other,
         }
-        Ok(())
+    }
+
+    /// Holds, drops or dead-letters a message that a transform refuses, and so has no payload.
+    #[cold]
+    fn refuse_unreadable<M: Message>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: M,
+    ) -> Result<(), M::Error> {
+        let (dest, headers) = match self.place_unreadable() {
+            (Disposition::Keep, Some(dest)) => {
+                self.hold(route, dest, &mut message);
+                (dest, Vec::new())
+            }
+            (_, Some(dest)) => (dest, self.dead_letter_headers(route, &message, UNREADABLE)),
+            (_, None) => {
+                self.log_first(route, &message, UNREADABLE, true);
+                self.record((Outcome::Dropped, UNREADABLE), route, &message);
+                return Ok(());
+            }
+        };
+        self.write(route, message, dest, self.producer.any_partition(dest), &headers)
     }
 
     /// Handles a message of `size` bytes that was too large to read, by the admission policy.
@@ -330,6 +326,9 @@ impl<'a> BatchWriter<'a> {
             self.refuse_prepared(route, message, size);
             return Ok(());
         }
+        if message.decisions.refused.is_some() {
+            return self.refuse_unreadable(route, message);
+        }
         let place = match self.producer.settled(route, &message) {
             Some((dest, id)) => Some((dest, KeyChoice::Partition(id), None)),
             None => self.admit(route, &mut message),
@@ -342,24 +341,27 @@ impl<'a> BatchWriter<'a> {
         self.write_admitted(route, message, place)
     }
 
-    /// Applies the source's transforms, if any, and passes the resulting route and message on.
+    /// Applies the source's transforms, if any, and passes on each message with its route.
     #[inline]
-    fn transformed<M: Message, T>(
+    fn transformed<M: Message, E: From<M::Error>>(
         &mut self,
         route: &BoundRoute,
         message: M,
-        then: impl FnOnce(&mut Self, &BoundRoute, &mut Prepared<'_, M>) -> Result<T, M::Error>,
-    ) -> Result<T, M::Error> {
+        mut then: impl FnMut(&mut Self, &BoundRoute, &mut Prepared<'_, M>) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut prepared = Prepared::new(route, message, &mut self.producer.scratch, |_, _| {})?;
-        let result = then(self, prepared.route, &mut prepared);
-        if let Some((name, error)) = prepared.unparsed {
-            let cause = || format!("{}: {error}", (&mut prepared).describe());
-            self.producer.outcomes.record((Outcome::Unreadable, name), 1, cause);
-        }
-        if let Some(text) =
-            prepared.unparsed.and_then(|it| self.producer.scratch.count_unparsed(it))
-        {
-            self.producer.tell(text);
+        let (mut result, mut has_message) = (Ok(()), !prepared.is_nothing());
+        while has_message {
+            result = then(self, prepared.route, &mut prepared);
+            if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
+                let cause = || format!("{}: {}", (&mut prepared).describe(), why.cause);
+                self.producer.outcomes.record((Outcome::Unreadable, why.transform), 1, cause);
+            }
+            if let Some(text) = self.producer.scratch.count_unreadable(&prepared.decisions) {
+                self.producer.tell(text);
+            }
+            has_message =
+                result.is_ok() && prepared.next_element(&mut self.producer.scratch, |_, _| {});
         }
         prepared.recycle(&mut self.producer.scratch);
         result
@@ -372,7 +374,7 @@ impl<'a> BatchWriter<'a> {
         message: M,
         (dest, choice, dead): Placement,
     ) -> Result<(), M::Error> {
-        let headers = dead.map(|reason| self.dead_letter_headers(route, &message, reason));
+        let headers = dead.map(|reason| self.dead_letter_headers(route, &message, reason.as_str()));
         self.write(route, message, dest, choice, &headers.unwrap_or_default())
     }
 
@@ -475,13 +477,13 @@ impl<'a> BatchWriter<'a> {
         &mut self,
         route: &BoundRoute,
         message: &impl Message,
-        reason: Reason,
+        reason: &'static str,
     ) -> Vec<u8> {
-        self.log_first(route, message, reason.as_str(), false);
-        self.record((Outcome::DeadLettered, reason.as_str()), route, message);
+        self.log_first(route, message, reason, false);
+        self.record((Outcome::DeadLettered, reason), route, message);
         let (stream, topic) = self.producer.router.meant(route, message);
         let mut headers = Vec::new();
-        dead_letter_headers(&mut headers, reason, stream, topic);
+        reason_headers(&mut headers, reason, stream, topic);
         describe(route, message).write_headers(&mut headers);
         write_source(&mut headers, &self.producer.plan, reason);
         write_origin(&mut headers, route, message);
@@ -540,7 +542,7 @@ impl<'a> BatchWriter<'a> {
             let label = Label { dest, choice: self.producer.any_partition(dest), id, origin_us };
             let mut headers = Vec::new();
             message.write_headers(&mut headers);
-            headers.extend(self.dead_letter_headers(route, &message, Reason::TooLarge));
+            headers.extend(self.dead_letter_headers(route, &message, Reason::TooLarge.as_str()));
             encode_header(&mut headers, "tidegate_size", &size.to_string());
             if let Some(stamp) = self.stamp(&mut message) {
                 stamp.write(&mut headers, 0);

@@ -317,7 +317,7 @@ impl RoutedSnapshot {
         let mut template = advice::template(&self.condition);
         let slot = self.status.slot.as_ref();
         let oldest = slot.and_then(|it| it.oldest_pending).map(Lsn);
-        let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION];
+        let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION, reason::UNREADABLE];
         if oldest.is_some() && is_held.iter().any(|it| it.code == self.condition.reason) {
             template.push_str(
                 "; or lose the oldest batch for good with `tidegate abandon-batch --config \

@@ -357,6 +357,12 @@ reasons! {
         "send such messages to a default topic: <set-default>, and <reload>; or drop them: set \
          `on_missing_destination = \"drop\"` in [sources.<source>.routing.admission] and \
          <reload><at-origin>";
+    /// A transform refuses a message that it cannot read, and the message is held.
+    UNREADABLE = Degraded "unreadable",
+        "drop such messages: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>; or send them with all their fields: \
+         set on_unreadable to \"pass\" in the transform that the detail names, and \
+         <reload><at-origin>";
     /// A destination's circuit breaker is open.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "remove the cause of the destination's error in the detail; the daemon retries after \
@@ -528,6 +534,7 @@ pub fn of_destination(word: &str) -> Reason {
     match word {
         "circuit_open" => CIRCUIT_OPEN,
         "no_destination" => NO_DESTINATION,
+        "unreadable" => UNREADABLE,
         "not_durable" => NOT_DURABLE,
         "destination_lost_tail" => DESTINATION_LOST_TAIL,
         "waiting_destination" => WAITING_DESTINATION,

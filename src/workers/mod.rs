@@ -58,7 +58,17 @@ impl Workers {
         self.listeners.start(config, &self.requests)
     }
 
-    /// The source's shard has removed it. Its webhook paths answer 503 until [`Workers::reload`].
+    /// These sources are about to stop. Their webhooks wait until [`Workers::end_reload`].
+    pub fn begin_reload(&mut self, stopped: &[SourceKey]) {
+        self.listeners.begin_reload(stopped);
+    }
+
+    /// The sources of the new configuration have started, as far as they can.
+    pub fn end_reload(&mut self) {
+        self.listeners.end_reload();
+    }
+
+    /// The source's shard has removed it.
     pub fn disconnect(&mut self, source: &SourceKey) {
         self.listeners.disconnect(source);
     }

@@ -32,7 +32,7 @@ impl Delivery {
     fn submission(&self) -> Submission {
         let body: String = self.lines.iter().map(|(_, line)| format!("{line}\n")).collect();
         let delivery_id = Some(self.lines[0].1.clone().into());
-        Submission { body: body.into(), is_lines: true, headers: Vec::new(), delivery_id }
+        Submission { body: body.into(), is_lines: true, delivery_id, ..Submission::default() }
     }
 }
 

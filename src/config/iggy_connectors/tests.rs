@@ -12,7 +12,7 @@ use proptest::test_runner::RngSeed;
 
 use super::environment::Disk;
 use super::*;
-use crate::config::{Config, Credentials, FieldValue, Transform};
+use crate::config::{Config, Credentials, Edit, FieldTransform, FieldValue, Transform};
 use crate::http_client::Failure;
 use crate::secret::Secret;
 
@@ -499,10 +499,12 @@ proptest! {
         let value = toml::Value::from(text.as_str());
         let more = format!("[[transforms.add_fields.fields]]\nkey = \"k\"\nvalue.static = {value}");
         let config = with(&connector("x", RANDOM, &more)).config();
-        let [Transform::AddFields(fields)] = &config.routed[1].delivery.transforms[..] else {
+        let [Transform::Fields(FieldTransform { edit: Edit::Object(edit), .. })] =
+            &config.routed[1].delivery.transforms[..]
+        else {
             panic!("{config:?}");
         };
-        let FieldValue::Static(json) = &fields[0].value else { panic!("{config:?}") };
+        let FieldValue::Static(json) = &edit.assignments[0].value else { panic!("{config:?}") };
         prop_assert_eq!(serde_json::from_str::<String>(json).unwrap(), text);
     }
 

@@ -101,6 +101,7 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         columns: Arc::default(),
         transforms: Vec::new(),
         has_tables: false,
+        has_forms: false,
         is_keyed: false,
         copies: Vec::new(),
         by_prefix: Vec::new(),

@@ -10,7 +10,7 @@ pub(crate) mod signature;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::header::{AUTHORIZATION, COOKIE, HeaderName, PROXY_AUTHORIZATION};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, HeaderName, PROXY_AUTHORIZATION};
 
 use self::endpoints::Endpoints;
 use self::listener::ListenerPlan;
@@ -20,6 +20,7 @@ use crate::batch::SourceKey;
 use crate::config::reader::{Section, Text, short, words};
 use crate::config::routing::read_payload_routing;
 use crate::config::{AdminToken, DeliveryPlan};
+use crate::secret::Secret;
 
 /// The largest `max_body_bytes`, well below Iggy's frame limit.
 const MAX_BODY_BYTES: u64 = 32 << 20;
@@ -27,6 +28,8 @@ const MAX_PATH_BYTES: usize = 1024;
 const MAX_FORWARDED_HEADERS: usize = 32;
 /// The longest key of an Iggy user header.
 const MAX_HEADER_NAME_BYTES: usize = 255;
+/// The keys that authenticate the requests to `path`.
+const GUARDS: [&str; 3] = ["token", "signature", "basic_auth"];
 
 /// Which requests a webhook source accepts.
 #[derive(Clone, Debug)]
@@ -42,6 +45,10 @@ pub(crate) struct HttpPlan {
     /// With `include_http_metadata`, the name that each message carries.
     pub instance_name: Option<String>,
     pub token: Option<AdminToken>,
+    /// The header whose whole value is the token. `None`: it is a bearer token.
+    pub token_header: Option<HeaderName>,
+    /// The name and the password of Basic authentication, joined by a colon.
+    pub basic_auth: Option<AdminToken>,
     pub signature: Option<SignaturePlan>,
     /// The limit of a body after decompression.
     pub max_body_bytes: u64,
@@ -53,6 +60,8 @@ pub(crate) struct HttpPlan {
     pub forward_headers: Vec<(HeaderName, String)>,
     /// The header with the sender's delivery id.
     pub id_header: Option<HeaderName>,
+    /// The request headers that the transforms read.
+    pub routing_headers: Vec<HeaderName>,
 }
 
 impl HttpPlan {
@@ -69,13 +78,19 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let iggy_api = section.boolean_or("iggy_api", false);
     let has_path = section.has("path") || !(iggy_api || section.has("endpoints"));
     check_authentication(section, listener.as_ref().filter(|_| has_path));
-    for key in ["token", "signature"].into_iter().filter(|key| !has_path && section.has(key)) {
+    for key in GUARDS.into_iter().filter(|key| !has_path && section.has(key)) {
         let advice = "set path, or give each endpoint its auth_type and auth_secret";
         section.warn(key, words("it guards only path, which is not set", "a path", advice));
     }
     let timeout = |key| section.interval_or(key, Duration::from_secs(10));
     let body_bytes = section.size_in("max_body_bytes", 1..=MAX_BODY_BYTES);
-    let id_header = section.text("id_header");
+    let (id_header, token_header) = (section.text("id_header"), read_token_header(section));
+    let secret = token_header.as_ref();
+    if iggy_api && delivery.as_ref().is_some_and(DeliveryPlan::splits) {
+        let expected = "one message for each request, as Iggy's source sends it";
+        let said = words("iggy_api next to transforms.split", expected, "remove one of the two");
+        section.fail("iggy_api", said);
+    }
     // The fields that may return early come last, so that every key is checked.
     let plan = HttpPlan {
         key: table.key.into(),
@@ -84,28 +99,77 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         max_body_bytes: section.bytes_or("max_body_bytes", body_bytes, 1 << 20),
         body_timeout: timeout("body_timeout"),
         ack_timeout: timeout("ack_timeout"),
-        forward_headers: read_forward_headers(section),
-        id_header: id_header.and_then(|name| published_header(section, "id_header", &name)),
+        forward_headers: read_forward_headers(section, secret),
+        id_header: id_header.and_then(|name| published_header(section, "id_header", &name, secret)),
+        routing_headers: read_routing_headers(section, delivery.as_ref(), secret),
+        basic_auth: section.table("basic_auth").and_then(|table| read_basic_auth(&table)),
+        token_header,
         endpoints: endpoints::read(section),
         iggy_api,
         instance_name: read_instance_name(section, table.key),
         path: if has_path { Some(read_path(section)?) } else { None },
         listener: listener?,
     };
-    Some((delivery?, SourcePlan::Http(Arc::new(plan))))
+    Some((DeliveryPlan { has_forms: true, ..delivery? }, SourcePlan::Http(Arc::new(plan))))
+}
+
+fn read_token_header(section: &Section<'_>) -> Option<HeaderName> {
+    const KEY: &str = "token_header";
+    let name = section.text(KEY).and_then(|name| header_name(section, KEY, &name));
+    if section.has(KEY) {
+        section.require("token", "the value that token_header must have", "add token");
+    }
+    let is_authorization = !section.has(KEY) || name == Some(AUTHORIZATION);
+    if section.has("token") && section.has("basic_auth") && is_authorization {
+        let seen = "basic_auth next to token, which both need the header Authorization";
+        let advice = "remove one, or name another header in token_header";
+        section.fail("basic_auth", words(seen, "one of the two", advice));
+    }
+    name
+}
+
+fn read_basic_auth(table: &Section<'_>) -> Option<AdminToken> {
+    table.refuse_unknown("basic_auth");
+    for key in ["username", "password"] {
+        table.require(key, &format!("the {key} that the sender gives"), &format!("add {key}"));
+    }
+    let (name, password) = (table.text("username"), table.credential("password"));
+    let name = name?.value;
+    if name.contains(':') {
+        let expected = "a name without one, since the password begins there";
+        table.fail("username", words("a name with a colon", expected, "choose another name"));
+    }
+    let joined = Secret::from(format!("{name}:{}", password?.expose()));
+    Some(AdminToken::new(joined.expose()))
+}
+
+/// The headers that the route transform names, and the one that tells a form.
+fn read_routing_headers(
+    section: &Section<'_>,
+    delivery: Option<&DeliveryPlan>,
+    token_header: Option<&HeaderName>,
+) -> Vec<HeaderName> {
+    if delivery.is_none_or(|it| it.route().is_none() && it.partition_key().is_none()) {
+        return Vec::new();
+    }
+    let route = section.table_or_empty("transforms").table_or_empty("route");
+    let named = ["topic_header", "partition_key_header"].into_iter();
+    let name = |key| published_header(&route, key, &route.text(key)?, token_header);
+    named.filter_map(name).chain([CONTENT_TYPE]).collect()
 }
 
 /// Refuses a path that other machines can write to without a token or a signature.
 fn check_authentication(section: &Section<'_>, listener: Option<&ListenerPlan>) {
     let is_allowed = section.boolean_or("allow_unauthenticated", false);
-    if is_allowed || section.has("token") || section.has("signature") {
+    if is_allowed || GUARDS.iter().any(|key| section.has(key)) {
         return;
     }
     if let Some(listener) = listener.filter(|listener| !listener.address.is_loopback()) {
         let said = words(
             format!("\"{}\" is reachable from other machines", listener.address),
             "a token or a signature on every address but loopback",
-            "set token or signature, listen on 127.0.0.1, or set allow_unauthenticated = true",
+            "set token, signature or basic_auth, listen on 127.0.0.1, or set \
+             allow_unauthenticated = true",
         );
         section.fail("listen", said);
     }
@@ -139,7 +203,10 @@ fn read_path(section: &Section<'_>) -> Option<String> {
     None
 }
 
-fn read_forward_headers(section: &Section<'_>) -> Vec<(HeaderName, String)> {
+fn read_forward_headers(
+    section: &Section<'_>,
+    token_header: Option<&HeaderName>,
+) -> Vec<(HeaderName, String)> {
     const KEY: &str = "forward_headers";
     section.record_default(KEY, Vec::<String>::new());
     let names = section.texts(KEY, "write [\"X-Request-Id\"]").unwrap_or_default();
@@ -150,7 +217,7 @@ fn read_forward_headers(section: &Section<'_>) -> Vec<(HeaderName, String)> {
     }
     let mut headers: Vec<(HeaderName, String)> = Vec::new();
     for (at, text) in names {
-        let Some(name) = published_header(section, KEY, &text) else { continue };
+        let Some(name) = published_header(section, KEY, &text, token_header) else { continue };
         if headers.iter().any(|(other, _)| *other == name) {
             let seen = format!("{:?} is listed twice", short(&text.shown));
             section.fail_at(at, KEY, words(seen, "each name once, in any case", "remove one"));
@@ -160,15 +227,21 @@ fn read_forward_headers(section: &Section<'_>) -> Vec<(HeaderName, String)> {
     headers
 }
 
-/// The name of a header whose value reaches the readers of a topic.
-fn published_header(section: &Section<'_>, key: &str, text: &Text) -> Option<HeaderName> {
+/// The name of a header whose value can reach the log and the readers of a topic.
+fn published_header(
+    section: &Section<'_>,
+    key: &str,
+    text: &Text,
+    token_header: Option<&HeaderName>,
+) -> Option<HeaderName> {
     let name = header_name(section, key, text)?;
-    if ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(&name) {
+    if ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(&name) && token_header != Some(&name)
+    {
         return Some(name);
     }
     let said = words(
         format!("{:?} carries credentials", short(&text.shown)),
-        "a header other than Authorization, Proxy-Authorization and Cookie",
+        "a header other than Authorization, Proxy-Authorization, Cookie and token_header",
         "remove it: every reader of the topic would see it",
     );
     section.fail(key, said);

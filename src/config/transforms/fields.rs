@@ -1,11 +1,71 @@
-//! The transforms that edit the top-level fields of a JSON object.
+//! The transforms that edit the fields of a JSON object.
 
 use regex::Regex;
 use serde_json::Value;
 
-use super::{Transform, json, read_all};
+use super::{Transform, json, path, read_all};
 use crate::config::describe::keys;
 use crate::config::reader::{Section, list, short, words};
+
+/// A transform that changes the payload.
+#[derive(Clone, Debug)]
+pub(crate) struct FieldTransform {
+    /// The name of its table.
+    pub name: &'static str,
+    pub edit: Edit,
+    /// `on_unreadable = "refuse"`.
+    pub refuses: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Edit {
+    /// The payload must be an object.
+    Object(ObjectEdit),
+    /// Only paths name the fields, so the payload may also be an array.
+    Objects(ObjectEdit),
+    /// Replaces the payload with the value at this path.
+    Unwrap(Vec<String>),
+}
+
+/// What is done to the members of one object.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ObjectEdit {
+    pub assignments: Vec<Assignment>,
+    pub deleted: Vec<String>,
+    /// A member that it does not keep is removed, unless it is in `nested`.
+    pub filter: Option<FieldFilter>,
+    pub nested: Vec<NestedEdit>,
+}
+
+/// What is done to the value of a member: to an object, or to each object in an array.
+#[derive(Clone, Debug)]
+pub(crate) struct NestedEdit {
+    pub key: String,
+    /// The key as a JSON string, followed by the colon.
+    pub json_key: String,
+    pub edit: ObjectEdit,
+}
+
+impl ObjectEdit {
+    /// Whether it sets a field at any depth.
+    pub fn assigns(&self) -> bool {
+        !self.assignments.is_empty() || self.nested.iter().any(|it| it.edit.assigns())
+    }
+
+    /// The edit of the object that these keys lead to, which is added if it is new.
+    fn at(&mut self, keys: &[String]) -> &mut ObjectEdit {
+        let Some((key, rest)) = keys.split_first() else { return self };
+        let known = self.nested.iter().position(|it| it.key == *key);
+        let index = known.unwrap_or(self.nested.len());
+        if known.is_none() {
+            let filter = self.filter.as_ref().map(|_| FieldFilter::default());
+            let edit = ObjectEdit { filter, ..ObjectEdit::default() };
+            let json_key = json::quote(key) + ":";
+            self.nested.push(NestedEdit { key: key.clone(), json_key, edit });
+        }
+        self.nested[index].edit.at(rest)
+    }
+}
 
 /// One entry of `fields` in `add_fields` or `update_fields`.
 #[derive(Clone, Debug)]
@@ -44,12 +104,12 @@ pub(crate) enum FieldCondition {
 }
 
 /// `filter_fields`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FieldFilter {
     pub keep_fields: Vec<String>,
     pub patterns: Vec<FieldPattern>,
-    /// Whether the fields that match a pattern are kept, or the others.
-    pub include_matching: bool,
+    /// The fields that match no pattern are kept, in place of those that match one.
+    pub is_inverted: bool,
 }
 
 /// Matches a field if each part that is present does.
@@ -118,65 +178,133 @@ const TYPE_TESTS: &[(&str, Option<JsonType>)] = &[
 ];
 
 pub(super) fn read_add(table: &Section<'_>) -> Option<Transform> {
-    read_assignments(table, "added_field").map(Transform::AddFields)
+    read_assignments(table, "add_fields", "added_field")
 }
 
 pub(super) fn read_update(table: &Section<'_>) -> Option<Transform> {
-    read_assignments(table, "updated_field").map(Transform::UpdateFields)
+    read_assignments(table, "update_fields", "updated_field")
 }
 
 pub(super) fn read_delete(table: &Section<'_>) -> Option<Transform> {
-    table.require("fields", "the names of the fields", "add fields = [\"password\"]")?;
-    read_names(table, "fields").map(Transform::DeleteFields)
+    if !table.has("paths") {
+        let advice = "add fields = [\"password\"], or paths = [\"customer.email\"]";
+        table.require("fields", "the names of the fields", advice)?;
+    }
+    let (deleted, paths) = (read_names(table, "fields", "paths"), path::read_list(table, "paths"));
+    let mut edit = ObjectEdit { deleted, ..ObjectEdit::default() };
+    let has_names = !edit.deleted.is_empty();
+    for mut path in paths? {
+        let name = path.pop()?;
+        edit.at(&path).deleted.push(name);
+    }
+    Some(finish(table, ("delete_fields", "paths"), of_payload(edit, has_names)))
 }
 
 pub(super) fn read_unwrap(table: &Section<'_>) -> Option<Transform> {
     let (expected, advice) = ("the name of the field to promote", "write field = \"data\"");
-    table.require("field", expected, advice)?;
-    let field = table.text("field")?.value;
-    if field.is_empty() {
-        table.fail("field", words("an empty name", expected, advice));
-        return None;
-    }
-    Some(Transform::UnwrapEnvelope(field))
+    let path = if table.has("path") {
+        if table.has("field") {
+            table.fail("path", words("path next to field", "one of the two", "remove the other"));
+        }
+        path::read(table, "path")?
+    } else {
+        table.require("field", expected, advice)?;
+        let field = table.text("field")?.value;
+        if field.is_empty() {
+            table.fail("field", words("an empty name", expected, advice));
+            return None;
+        }
+        warn_of_dot(table, ("field", "path"), &field);
+        vec![field]
+    };
+    Some(finish(table, ("unwrap_envelope", "path"), Edit::Unwrap(path)))
 }
 
 pub(super) fn read_filter(table: &Section<'_>) -> Option<Transform> {
     let example = "write patterns = [{ key_pattern = { starts_with = \"user_\" } }]";
     let patterns = table.table_array("patterns", example).unwrap_or_default();
-    Some(Transform::FilterFields(FieldFilter {
-        keep_fields: read_names(table, "keep_fields").unwrap_or_default(),
-        include_matching: table.boolean_or("include_matching", true),
+    let paths = path::read_list(table, "keep_paths");
+    let filter = FieldFilter {
+        keep_fields: read_names(table, "keep_fields", "keep_paths"),
+        is_inverted: !table.boolean_or("include_matching", true),
         patterns: read_all(&patterns, read_pattern)?,
-    }))
+    };
+    let (has_names, paths) = (!filter.keep_fields.is_empty() || !patterns.is_empty(), paths?);
+    let filter = (has_names || !paths.is_empty()).then_some(filter);
+    let mut edit = ObjectEdit { filter, ..ObjectEdit::default() };
+    for mut path in paths {
+        let name = path.pop()?;
+        edit.at(&path).filter.as_mut()?.keep_fields.push(name);
+    }
+    Some(finish(table, ("filter_fields", "keep_paths"), of_payload(edit, has_names)))
 }
 
-fn read_names(table: &Section<'_>, key: &str) -> Option<Vec<String>> {
-    let names = table.texts(key, &format!("write {key} = [\"name\"]"))?;
-    Some(names.into_iter().map(|(_, name)| name.value).collect())
+/// `has_names`: it names fields by other means than paths.
+fn of_payload(edit: ObjectEdit, has_names: bool) -> Edit {
+    if has_names { Edit::Object(edit) } else { Edit::Objects(edit) }
+}
+
+/// Reads `on_unreadable`, whose default depends on whether the table has the key `paths`.
+fn finish(table: &Section<'_>, (name, paths): (&'static str, &str), edit: Edit) -> Transform {
+    let choices = [("pass", false), ("refuse", true)];
+    let (word, usual) = choices[usize::from(table.has(paths))];
+    table.record_default("on_unreadable", word);
+    let refuses = table.choice("on_unreadable", &choices).unwrap_or(usual);
+    Transform::Fields(FieldTransform { name, edit, refuses })
+}
+
+/// The literal names under `key`, which may be absent. `paths` is the key for nested ones.
+fn read_names(table: &Section<'_>, key: &str, paths: &str) -> Vec<String> {
+    let names = table.texts(key, &format!("write {key} = [\"name\"]")).unwrap_or_default();
+    let names: Vec<String> = names.into_iter().map(|(_, name)| name.value).collect();
+    names.iter().for_each(|name| warn_of_dot(table, (key, paths), name));
+    names
+}
+
+fn warn_of_dot(table: &Section<'_>, (key, paths): (&str, &str), name: &str) {
+    if name.contains('.') {
+        let seen = format!("{:?} names a top-level field with a dot in its name", short(name));
+        let advice = format!(
+            "for a nested field, move it to {paths}; there [{:?}] is the literal name",
+            short(name)
+        );
+        table.warn(key, words(seen, "a name without a dot", advice));
+    }
 }
 
 /// `described` is the table of `keys.toml` for each entry.
-fn read_assignments(table: &Section<'_>, described: &str) -> Option<Vec<Assignment>> {
+fn read_assignments(table: &Section<'_>, name: &'static str, described: &str) -> Option<Transform> {
     let example = "write fields = [{ key = \"region\", value.static = \"eu\" }]";
-    table.require("fields", "the fields to set", example)?;
-    read_all(table.table_array("fields", example)?, |entry| {
-        entry.refuse_unknown(described);
-        entry.require("key", "the name of the field", example);
-        entry.require("value", "value.static or value.computed", example);
-        if described == "updated_field" {
-            entry.record_default("condition", "always");
-        }
-        let condition = entry.choice("condition", CONDITIONS);
-        let (key, value) = (entry.text("key"), read_value(&entry));
-        let key = key?.value;
-        Some(Assignment {
-            json_key: json::quote(&key) + ":",
-            key,
-            value: value?,
-            condition: condition.unwrap_or(FieldCondition::Always),
+    if !table.has("paths") {
+        table.require("fields", "the fields to set", example)?;
+    }
+    let [fields, paths] = ["fields", "paths"].map(|list| {
+        read_all(table.table_array(list, example).unwrap_or_default(), |entry| {
+            entry.refuse_unknown(described);
+            entry.require("key", "the name of the field", example);
+            entry.require("value", "value.static or value.computed", example);
+            if described == "updated_field" {
+                entry.record_default("condition", "always");
+            }
+            let condition = entry.choice("condition", CONDITIONS).unwrap_or(FieldCondition::Always);
+            let path = match list {
+                "paths" => path::read(&entry, "key"),
+                _ => entry.text("key").map(|key| {
+                    warn_of_dot(&entry, ("key", "paths"), &key.value);
+                    vec![key.value]
+                }),
+            };
+            let (value, mut path) = (read_value(&entry)?, path?);
+            let key = path.pop()?;
+            Some((path, Assignment { json_key: json::quote(&key) + ":", key, value, condition }))
         })
-    })
+    });
+    let (fields, mut edit) = (fields?, ObjectEdit::default());
+    let has_names = !fields.is_empty();
+    for (parents, assignment) in fields.into_iter().chain(paths?) {
+        edit.at(&parents).assignments.push(assignment);
+    }
+    Some(finish(table, (name, "paths"), of_payload(edit, has_names)))
 }
 
 fn read_value(entry: &Section<'_>) -> Option<FieldValue> {

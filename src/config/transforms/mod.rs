@@ -2,42 +2,49 @@
 //!
 //! [`route`] reads the transform that chooses the destination, and [`mapping`] the document behind
 //! its `mapping_url`. [`fields`] reads the transforms that edit a JSON object, whose keys are those
-//! of Iggy's connectors, and [`json`] turns their TOML values into JSON.
+//! of Iggy's connectors, [`json`] turns their TOML values into JSON, and [`path`] reads the paths
+//! of nested fields.
 
 pub(super) mod fields;
 pub(super) mod json;
 pub(super) mod lint;
 pub(super) mod mapping;
+mod path;
 pub(super) mod route;
 #[cfg(test)]
 mod tests;
 
-use self::fields::{Assignment, FieldFilter};
-use self::route::RouteTransform;
+use self::fields::FieldTransform;
+use self::route::{RouteTransform, Selector};
 use super::reader::Section;
 
 /// One enabled transform.
 #[derive(Clone, Debug)]
 pub(crate) enum Transform {
     Route(RouteTransform),
-    AddFields(Vec<Assignment>),
-    UpdateFields(Vec<Assignment>),
-    DeleteFields(Vec<String>),
-    FilterFields(FieldFilter),
-    /// Replaces the payload with the value of this field.
-    UnwrapEnvelope(String),
+    /// A table `route` that has only a partition key, and leaves the destination to the source.
+    PartitionKey(Selector),
+    /// Makes a message of each element of the array at this path, which may be empty.
+    Split(Vec<String>),
+    Fields(FieldTransform),
 }
 
 impl Transform {
     /// The name of its table.
     pub fn name(&self) -> &'static str {
         match self {
-            Transform::Route(_) => "route",
-            Transform::AddFields(_) => "add_fields",
-            Transform::UpdateFields(_) => "update_fields",
-            Transform::DeleteFields(_) => "delete_fields",
-            Transform::FilterFields(_) => "filter_fields",
-            Transform::UnwrapEnvelope(_) => "unwrap_envelope",
+            Transform::Route(_) | Transform::PartitionKey(_) => "route",
+            Transform::Split(_) => "split",
+            Transform::Fields(fields) => fields.name,
+        }
+    }
+
+    /// What chooses the destination, and what gives the partition key.
+    pub fn selectors(&self) -> [Option<&Selector>; 2] {
+        match self {
+            Transform::Route(route) => [route.topic.as_ref(), route.key.as_ref()],
+            Transform::PartitionKey(key) => [None, Some(key)],
+            Transform::Split(_) | Transform::Fields(_) => [None, None],
         }
     }
 }
@@ -46,8 +53,9 @@ impl Transform {
 type Read = fn(&Section<'_>) -> Option<Transform>;
 
 /// Every transform with its reader.
-const TRANSFORMS: [(&str, Read); 6] = [
+const TRANSFORMS: [(&str, Read); 7] = [
     ("route", route::read),
+    ("split", read_split),
     ("add_fields", fields::read_add),
     ("update_fields", fields::read_update),
     ("delete_fields", fields::read_delete),
@@ -72,11 +80,16 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
     transforms.collect()
 }
 
-/// The table `transforms.route` of the source `section`, unless it is absent or disabled.
+/// The table `transforms.route` of the source `section`, if it is enabled and chooses destinations.
 pub(super) fn route_table<'t>(section: &Section<'t>) -> Option<Section<'t>> {
     let route = section.peek_table("transforms")?.peek_table("route")?;
     let enabled = route.value("enabled").and_then(|value| value.get_ref().as_bool());
-    enabled.unwrap_or(true).then_some(route)
+    (enabled.unwrap_or(true) && !route::has_only_key(&route)).then_some(route)
+}
+
+fn read_split(table: &Section<'_>) -> Option<Transform> {
+    let path = if table.has("path") { path::read(table, "path")? } else { Vec::new() };
+    Some(Transform::Split(path))
 }
 
 /// Reads every item, so that each reports its errors, and fails if one does.

@@ -1,21 +1,53 @@
-//! `[sources.<key>.transforms.route]`: a field of the payload chooses the destination.
+//! `[sources.<key>.transforms.route]`: a field or a header chooses the destination, and another
+//! one the partition.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use super::mapping::MappingUrl;
-use super::{Transform, read_all};
+use super::{Transform, path, read_all};
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
 use crate::config::sources::checked_name;
 
-/// The most keys in `topic_field`. The scanner recurses once for each.
-const MAX_PATH_KEYS: usize = 32;
+const TOPIC_KEYS: [&str; 2] = ["topic_field", "topic_header"];
+const PARTITION_KEYS: [&str; 2] = ["partition_key_field", "partition_key_header"];
+
+/// The part of a message that routing reads.
+#[derive(Clone, Debug)]
+pub(crate) enum Selector {
+    /// Object keys, outermost first.
+    Field(Vec<String>),
+    /// A header of the request, or a user header.
+    Header(String),
+}
+
+impl Selector {
+    pub fn header(&self) -> Option<&str> {
+        let Selector::Header(name) = self else { return None };
+        Some(name)
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Selector::Field(path) if path.iter().any(|key| key.contains('.')) => {
+                write!(f, "{path:?}")
+            }
+            Selector::Field(path) => f.write_str(&path.join(".")),
+            Selector::Header(name) => write!(f, "the header {name}"),
+        }
+    }
+}
 
 /// The settings of the route transform.
 #[derive(Clone, Debug)]
 pub(crate) struct RouteTransform {
-    /// The keys of `topic_field`, outermost first.
-    pub path: Vec<String>,
+    /// `None`: every message goes to the default destination.
+    pub topic: Option<Selector>,
+    /// The partition key.
+    pub key: Option<Selector>,
     /// The destination for each value of the field.
     pub mapping: BTreeMap<String, TopicName>,
     /// Where the rest of the mapping has yet to be fetched from.
@@ -27,35 +59,63 @@ pub(crate) struct RouteTransform {
 }
 
 pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
-    let (path, url) = (read_path(table), MappingUrl::read(table));
+    let key = read_selector(table, PARTITION_KEYS);
+    if has_only_key(table) {
+        return key?.map(Transform::PartitionKey);
+    }
+    let (topic, url) = (read_selector(table, TOPIC_KEYS), MappingUrl::read(table));
+    let has_any = |keys: &[&str]| keys.iter().any(|key| table.has(key));
+    let is_fixed = has_any(&PARTITION_KEYS)
+        && table.has("default_topic")
+        && !has_any(&["topic_field", "topic_header", "mapping", "mapping_url"]);
+    if !is_fixed && !has_any(&TOPIC_KEYS) {
+        let advice = "write topic_field = \"event.type\", or topic_header = \"X-Event\"";
+        table.require("topic_field", "the field or header that chooses the destination", advice);
+    }
     let default_stream = checked_name(table, "default_stream");
     let default = table.has("default_topic").then(|| {
         let topic = checked_name(table, "default_topic");
         require_default_stream(table, "default_topic");
         Some(TopicName::new(default_stream.as_deref()?, &topic?))
     });
-    let mapping = read_mapping(table, default_stream.as_deref());
+    let mapping = match is_fixed {
+        true => Some(BTreeMap::new()),
+        false => read_mapping(table, default_stream.as_deref()),
+    };
     if url.is_none() && table.has("mapping_url") || default == Some(None) {
         return None;
     }
-    let (path, mapping, default) = (path?, mapping?, default.flatten());
-    Some(Transform::Route(RouteTransform { path, mapping, url, default_stream, default }))
+    let topic = topic.filter(|topic| topic.is_some() || is_fixed)?;
+    let (key, mapping, default) = (key?, mapping?, default.flatten());
+    Some(Transform::Route(RouteTransform { topic, key, mapping, url, default_stream, default }))
 }
 
-fn read_path(table: &Section<'_>) -> Option<Vec<String>> {
-    let expected = format!("1 to {MAX_PATH_KEYS} object keys joined by dots");
-    let advice = "write topic_field = \"event.type\"";
-    table.require("topic_field", &expected, advice)?;
-    let text = table.text("topic_field")?;
-    let path: Vec<String> = text.value.split('.').map(str::to_owned).collect();
-    let problem = match path.len() {
-        _ if path.iter().any(String::is_empty) => "has an empty key",
-        ..=MAX_PATH_KEYS => return Some(path),
-        _ => "has too many keys",
-    };
-    let seen = format!("{:?} {problem}", short(&text.shown));
-    table.fail("topic_field", words(seen, expected, advice));
-    None
+/// Whether the table sets a partition key and nothing else.
+pub(super) fn has_only_key(table: &Section<'_>) -> bool {
+    PARTITION_KEYS.iter().any(|key| table.has(key))
+        && table.names().all(|key| key == "enabled" || PARTITION_KEYS.contains(&key))
+}
+
+/// `Some(None)`: the table has neither key.
+fn read_selector(table: &Section<'_>, [field, header]: [&str; 2]) -> Option<Option<Selector>> {
+    match (table.has(field), table.has(header)) {
+        (false, false) => Some(None),
+        (true, false) => path::read(table, field).map(|path| Some(Selector::Field(path))),
+        (false, true) => {
+            let name = table.text(header)?.value;
+            if (1..=255).contains(&name.len()) {
+                return Some(Some(Selector::Header(name)));
+            }
+            let seen = format!("a name of {} bytes", name.len());
+            table.fail(header, words(seen, "1 to 255 bytes", "write the name of the header"));
+            None
+        }
+        (true, true) => {
+            let seen = format!("{header} next to {field}");
+            table.fail(header, words(seen, "one of the two", "remove the other"));
+            None
+        }
+    }
 }
 
 fn require_default_stream(table: &Section<'_>, needed_by: &str) {

@@ -119,6 +119,8 @@ fn each_bad_key_of_a_route_is_one_error() {
     for (keys, expected) in [
         (format!("{stream}mapping.a = \"t\""), "topic_field: the key is missing"),
         (format!("{stream}mapping.a = \"t\"\ntopic_field = \"a..b\""), "has an empty key"),
+        (format!("{stream}mapping.a = \"t\"\ntopic_field = []"), "a list of 0 keys"),
+        (format!("{field}{stream}mapping.a = \"t\"\ntopic_header = \"h\""), "one of the two"),
         (format!("{stream}{deep}"), "has too many keys"),
         (format!("{field}{stream}"), "no value has a destination"),
         (format!("{field}{stream}mapping = {{}}"), "no value has a destination"),
@@ -145,6 +147,9 @@ fn each_bad_key_of_a_field_transform_is_one_error() {
         ("avro_convert = {}".to_owned(), "not available in this version"),
         ("add_fields = {}".to_owned(), "add_fields.fields: the key is missing"),
         ("delete_fields.fields = [1]".to_owned(), "the integer 1"),
+        ("delete_fields.paths = [\"a[].b\"]".to_owned(), "an index or a wildcard"),
+        ("delete_fields.paths = [\"a.*.b\"]".to_owned(), "an index or a wildcard"),
+        ("delete_fields.paths = \"a.b\"".to_owned(), "an array of paths"),
         ("unwrap_envelope.field = \"\"".to_owned(), "an empty name"),
         (add("value.static = 1"), "fields[0].key: the key is missing"),
         (add("key = \"k\""), "fields[0].value: the key is missing"),
@@ -218,6 +223,23 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
     for path in ["$.a", "a[0].b"] {
         assert!(warned(&route(path)).contains("JSONPath"), "{path}");
+    }
+}
+
+#[test]
+fn what_can_let_a_field_through_is_warned_of() {
+    let refuse = "delete_fields.on_unreadable = \"refuse\"\n";
+    for (keys, expected) in [
+        ("delete_fields.fields = [\"a\"]".to_owned(), "passes with all its fields"),
+        ("filter_fields.keep_fields = [\"a\"]".to_owned(), "passes with all its fields"),
+        (format!("{refuse}delete_fields.fields = [\"a.b\"]"), "\"a.b\" names a top-level field"),
+        (format!("{refuse}delete_fields.fields = [\"a\"]\nsplit = {{}}"), "sees the whole array"),
+        ("route.partition_key_header = \"h\"".to_owned(), "have no headers"),
+        ("split = {}\ndelete_fields.paths = [\"a.b\"]".to_owned(), ""),
+    ] {
+        let warnings = parse(&format!("{BOUND}[sources.x.transforms]\n{keys}")).unwrap().warnings;
+        assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{keys}");
+        assert!(warnings.iter().all(|it| it.seen.contains(expected)), "{keys}");
     }
 }
 

@@ -6,10 +6,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableName, Transform};
-use crate::config::{Dialect, Sample};
-use crate::fanout::naming::shortened;
+use crate::config::{Dialect, FieldTransform, Sample, Selector};
+use crate::fanout::admission::truncated_header;
 use crate::fanout::route::Columns;
-use crate::fanout::transform::{Outcome, without_fields};
+use crate::fanout::transform::{Outcome, ScanError, without_fields};
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
@@ -23,6 +23,14 @@ pub(super) struct SampleMessage<'a> {
     /// The text of each column.
     pub columns: &'a [Option<String>],
     pub payload: &'a str,
+    /// Encoded as user headers.
+    pub headers: &'a [u8],
+}
+
+pub(super) fn encode_headers(headers: &[(String, String)]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    headers.iter().for_each(|(name, value)| truncated_header(&mut encoded, name, value));
+    encoded
 }
 
 impl Columns for SampleMessage<'_> {
@@ -45,6 +53,10 @@ impl Message for SampleMessage<'_> {
     fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
         out.extend_from_slice(self.payload.as_bytes());
         Ok(())
+    }
+
+    fn request_headers(&self) -> &[u8] {
+        self.headers
     }
 
     fn describe(&self) -> String {
@@ -138,24 +150,31 @@ pub(super) fn not_json(rows: &RowFormat<'_>, row: &Map<String, Value>) -> Option
 
 /// One step of an explanation.
 pub(super) fn describe(plan: &DeliveryPlan, transform: &Transform, outcome: Outcome<'_>) -> String {
-    let field = plan.route().map(|route| route.path.join(".")).unwrap_or_default();
+    let [field, key] = transform.selectors().map(|it| it.map(ToString::to_string));
+    let (field, key) = (field.unwrap_or_default(), key.unwrap_or_default());
     let missing = || super::missing_words(plan.routing.on_missing_destination);
     let words = match outcome {
-        Outcome::Mapped(value) => {
-            format!("{field} is {}, which is in the mapping", shortened(value))
-        }
+        Outcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),
         Outcome::Unmapped(value) => {
             let has_default = plan.routing.default.is_some();
             let then = if has_default { "it goes to the default".to_owned() } else { missing() };
-            format!("{field} is {}, which is not in the mapping: {then}", shortened(value))
+            format!("{field} is {value}, which is not in the mapping: {then}")
+        }
+        Outcome::NoValue if matches!(transform.selectors(), [Some(Selector::Header(_)), _]) => {
+            format!("{field} is absent: {}", missing())
         }
         Outcome::NoValue => {
             format!("the payload has no string, number or boolean at {field}: {}", missing())
         }
-        Outcome::Unreadable(why) if matches!(transform, Transform::Route(_)) => {
-            format!("{why}: {}", missing())
-        }
-        Outcome::Unreadable(why) => format!("{why}, and stays as it is"),
+        Outcome::Key(Some(value)) => format!("{key} is {value}, which is the partition key"),
+        Outcome::Key(None) => format!("{key} gives no partition key"),
+        Outcome::Split(count) => format!("the array has {count} element(s), each a message"),
+        Outcome::Unreadable(why) => match (transform, why) {
+            (Transform::Route(_), _) => format!("{why}: {}", missing()),
+            (Transform::Fields(FieldTransform { refuses: true, .. }), _)
+            | (_, ScanError::TooManyElements(_)) => format!("{why}, and is refused"),
+            _ => format!("{why}, and stays as it is"),
+        },
         Outcome::Rewritten => "the payload is changed".to_owned(),
         Outcome::Unchanged => "the payload stays as it is".to_owned(),
     };

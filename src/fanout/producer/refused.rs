@@ -187,7 +187,7 @@ fn dead_letter(
             row.description.write_headers(&mut headers);
             headers.extend_from_slice(&row.origin);
         }
-        write_source(&mut headers, plan, Reason::PartitionIdOutOfRange);
+        write_source(&mut headers, plan, Reason::PartitionIdOutOfRange.as_str());
         // A message that fitted a batch before is small enough.
         let _ = copy.add(
             message.id(),

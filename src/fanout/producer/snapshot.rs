@@ -107,7 +107,7 @@ impl<'a> DestinationView<'a> {
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
         let usual = match record.standing {
             Standing::Refused(reason) => reason.as_str(),
-            Standing::Nowhere => "no_destination",
+            Standing::Nowhere => self.table.why_nowhere(self.dest),
             Standing::Live if record.facts.is_some() => "ready",
             Standing::Live => "preparing",
         };
@@ -148,7 +148,7 @@ impl<'a> DestinationView<'a> {
         let (record, waits) = (self.record, self.queues.waits_for(self.dest));
         match record.standing {
             Standing::Refused(reason) => waits.then_some(reason.as_str()),
-            Standing::Nowhere => waits.then_some("no_destination"),
+            Standing::Nowhere => waits.then_some(self.table.why_nowhere(self.dest)),
             Standing::Live if record.breaker.is_open() => Some(Reason::CircuitOpen.as_str()),
             Standing::Live => {
                 if let Some(reason) = self.queues.stuck(self.table, self.dest) {

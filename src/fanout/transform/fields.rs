@@ -1,21 +1,180 @@
-//! What `add_fields`, `update_fields`, `delete_fields` and `filter_fields` do to an object.
+//! What the field transforms do to a payload.
 
 use std::io::Write as _;
 
 use serde_json::Value;
 use twox_hash::XxHash3_128;
 
-use super::object::Object;
-use super::scan::{Scanner, type_of};
+use super::object::{Change, Object, ObjectBuffers};
+use super::scan::{MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, Scanner, type_of, type_of_payload};
 use crate::batch::Uuid;
 use crate::config::{
-    Assignment, Computed, FieldCondition, FieldFilter, FieldPattern, FieldValue, JsonType,
-    TextPattern, ValuePattern,
+    Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldValue, JsonType,
+    ObjectEdit, TextPattern, ValuePattern,
 };
 use crate::time::UnixMicros;
 
+/// Applies one field transform to one payload. Its methods append to `out` only what replaces a
+/// value, and `arrays` counts the arrays around that value.
+pub(super) struct Editor<'s> {
+    pub scanner: &'s mut Scanner,
+    /// Idle buffers. Each object that is being edited takes one.
+    pub buffers: &'s mut Vec<ObjectBuffers>,
+    /// The message's id and origin time.
+    pub identity: (u128, u64),
+    /// The size of the payload.
+    pub size: usize,
+}
+
+impl Editor<'_> {
+    pub fn edit(
+        &mut self,
+        edit: &Edit,
+        json: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Change, ScanError> {
+        let what = match (edit, type_of_payload(json)) {
+            (Edit::Object(edit) | Edit::Objects(edit), JsonType::Object) => {
+                return self.object(edit, json, 0, out);
+            }
+            (Edit::Objects(edit), JsonType::Array) => return self.array(edit, json, 0, out),
+            (Edit::Unwrap(path), JsonType::Object) => {
+                let inner = self.scanner.find(json, path, Nesting::Unlimited)?;
+                out.extend_from_slice(inner.unwrap_or_default());
+                return Ok(if inner.is_some() { Change::Replace } else { Change::Keep });
+            }
+            // A tombstone hides no field.
+            _ if json.is_empty() => return Ok(Change::Keep),
+            (_, JsonType::Null) => None,
+            (_, JsonType::Array) => Some("an array"),
+            (_, JsonType::String) => Some("a string"),
+            (_, JsonType::Boolean) => Some("a boolean"),
+            (_, JsonType::Number) => Some("a number"),
+        };
+        self.scanner.find(json, &[], Nesting::Unlimited)?;
+        what.map_or(Ok(Change::Keep), |what| Err(ScanError::NoObject(what)))
+    }
+
+    /// Edits a nested value, which is well-formed.
+    fn value(
+        &mut self,
+        edit: &ObjectEdit,
+        json: &[u8],
+        arrays: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<Change, ScanError> {
+        let change = match type_of(json) {
+            JsonType::Object => self.object(edit, json, arrays, out),
+            JsonType::Array => self.array(edit, json, arrays, out),
+            _ => Ok(unnamed(edit)),
+        };
+        match change {
+            Err(ScanError::Malformed(_)) => Err(ScanError::BadKey),
+            Ok(_) if out.len() > self.size + MAX_GROWTH => Err(ScanError::TooMuchGrowth),
+            other => other,
+        }
+    }
+
+    fn array(
+        &mut self,
+        edit: &ObjectEdit,
+        json: &[u8],
+        arrays: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<Change, ScanError> {
+        if arrays == MAX_ARRAYS {
+            return Err(ScanError::TooManyArrays);
+        }
+        let (start, mut whole) = (out.len(), Ok(Change::Keep));
+        out.push(b'[');
+        Scanner::default().elements(json, |element| {
+            if whole.is_err() {
+                return;
+            }
+            let (element, end) = (&json[element], out.len());
+            if end > start + 1 {
+                out.push(b',');
+            }
+            match self.value(edit, element, arrays + 1, out) {
+                Ok(Change::Keep) => out.extend_from_slice(element),
+                Ok(Change::Remove) => {
+                    out.truncate(end);
+                    whole = Ok(Change::Replace);
+                }
+                other => whole = other,
+            }
+        })?;
+        match whole {
+            Ok(Change::Replace) => out.push(b']'),
+            _ => out.truncate(start),
+        }
+        whole
+    }
+
+    fn object(
+        &mut self,
+        edit: &ObjectEdit,
+        json: &[u8],
+        arrays: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<Change, ScanError> {
+        let mut buffers = self.buffers.pop().unwrap_or_default();
+        let change = Object::parse(json, self.scanner, &mut buffers).and_then(|object| {
+            let Some(mut object) = object else { return Ok(Change::Keep) };
+            self.members(edit, &mut object, arrays)?;
+            if !object.is_edited() {
+                return Ok(Change::Keep);
+            }
+            object.write(out);
+            Ok(Change::Replace)
+        });
+        self.buffers.push(buffers);
+        change
+    }
+
+    fn members(
+        &mut self,
+        edit: &ObjectEdit,
+        object: &mut Object<'_>,
+        arrays: usize,
+    ) -> Result<(), ScanError> {
+        let filter = edit.filter.as_ref();
+        if filter.is_some_and(|it| it.patterns.iter().any(|pattern| pattern.value.is_some())) {
+            // Otherwise the removal of a field could uncover an earlier one of the same name.
+            object.remove_duplicates();
+        }
+        object.rewrite(|name, value, out| {
+            if edit.deleted.iter().any(|deleted| deleted == name) {
+                return Ok(Change::Remove);
+            }
+            if filter.is_some_and(|filter| keeps(filter, name, value, self.scanner)) {
+                return Ok(Change::Keep);
+            }
+            match edit.nested.iter().find(|nested| nested.key == name) {
+                Some(nested) => self.value(&nested.edit, value, arrays, out),
+                None => Ok(unnamed(edit)),
+            }
+        })?;
+        for nested in edit.nested.iter().filter(|it| it.edit.assigns()) {
+            let mut parent = Vec::new();
+            if !object.contains(&nested.key)
+                && self.object(&nested.edit, b"{}", arrays, &mut parent)? == Change::Replace
+            {
+                object.set(&nested.key, &nested.json_key, |out| out.append(&mut parent));
+            }
+        }
+        assign(object, &edit.assignments, self.identity);
+        Ok(())
+    }
+}
+
+/// What becomes of a value that the edit does not name.
+fn unnamed(edit: &ObjectEdit) -> Change {
+    if edit.filter.is_some() { Change::Remove } else { Change::Keep }
+}
+
 /// Carries out the assignments in order, for the message with this id and origin time.
-pub(super) fn assign(object: &mut Object<'_>, fields: &[Assignment], identity: (u128, u64)) {
+fn assign(object: &mut Object<'_>, fields: &[Assignment], identity: (u128, u64)) {
     for Assignment { key, json_key, value, condition } in fields {
         let applies = match condition {
             FieldCondition::Always => true,
@@ -57,27 +216,14 @@ fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, (id, micros): (u128
     };
 }
 
-pub(super) fn delete(object: &mut Object<'_>, names: &[String]) {
-    object.retain(|name, _| names.iter().all(|deleted| deleted != name));
-}
-
-/// Removes the fields that the filter does not keep.
-pub(super) fn filter(object: &mut Object<'_>, filter: &FieldFilter, scanner: &mut Scanner) {
-    if filter.keep_fields.is_empty() && filter.patterns.is_empty() {
-        return;
-    }
-    if filter.patterns.iter().any(|pattern| pattern.value.is_some()) {
-        // Otherwise the removal of a field could uncover an earlier one of the same name.
-        object.remove_duplicates();
-    }
-    object.retain(|name, value| {
-        let matches = |pattern: &FieldPattern| {
-            pattern.key.as_ref().is_none_or(|pattern| text_matches(pattern, name))
-                && pattern.value.as_ref().is_none_or(|it| value_matches(it, value, scanner))
-        };
-        filter.keep_fields.iter().any(|kept| kept == name)
-            || filter.patterns.iter().any(matches) == filter.include_matching
-    });
+/// Whether the filter keeps the whole of this member.
+fn keeps(filter: &FieldFilter, name: &str, value: &[u8], scanner: &mut Scanner) -> bool {
+    let matches = |pattern: &FieldPattern| {
+        pattern.key.as_ref().is_none_or(|pattern| text_matches(pattern, name))
+            && pattern.value.as_ref().is_none_or(|it| value_matches(it, value, scanner))
+    };
+    filter.keep_fields.iter().any(|kept| kept == name)
+        || filter.patterns.iter().any(matches) != filter.is_inverted
 }
 
 fn text_matches(pattern: &TextPattern, text: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Edits the top-level members of a JSON object. The bytes of other members are copied as they are.
+//! Edits the members of one JSON object. The bytes of other members are copied as they are.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -22,7 +22,16 @@ impl ObjectBuffers {
     }
 }
 
-/// A payload that is a JSON object, and the edits so far.
+/// What becomes of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Keep,
+    Remove,
+    /// Its replacement has been appended to the output.
+    Replace,
+}
+
+/// A JSON object, and the edits so far.
 pub(super) struct Object<'a> {
     json: &'a [u8],
     buffers: &'a mut ObjectBuffers,
@@ -69,10 +78,24 @@ impl<'a> Object<'a> {
         }
     }
 
-    /// Removes the members for whose name and JSON value `keep` is false.
-    pub fn retain(&mut self, mut keep: impl FnMut(&str, &[u8]) -> bool) {
+    /// Asks `change` about the name and the JSON value of each member. No value may have been set.
+    pub fn rewrite(
+        &mut self,
+        mut change: impl FnMut(&str, &[u8], &mut Vec<u8>) -> Result<Change, ScanError>,
+    ) -> Result<(), ScanError> {
+        let (json, mut result) = (self.json, Ok(Change::Keep));
         let ObjectBuffers { members, names, added } = self.buffers;
-        members.retain(|it| keep(&names[it.name.clone()], bytes_at(self.json, added, &it.value)));
+        members.retain_mut(|member| {
+            let start = json.len() + added.len();
+            if result.is_ok() {
+                result = change(&names[member.name.clone()], &json[member.value.clone()], added);
+            }
+            if result == Ok(Change::Replace) {
+                member.value = start..json.len() + added.len();
+            }
+            result != Ok(Change::Remove)
+        });
+        result.map(drop)
     }
 
     /// Removes all but the last of the members that have the same name.

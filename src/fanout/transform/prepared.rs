@@ -1,12 +1,12 @@
-//! A source's message after the transforms.
+//! A source's message after the transforms. After a split, it is each element in turn.
 
 use std::ops::Range;
 
-use super::scan::ScanError;
-use super::{Outcome, Scratch};
+use super::split::element_id;
+use super::{Decisions, Input, Outcome, Scratch};
 use crate::config::Transform;
 use crate::fanout::naming::{Named, Stripped};
-use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::route::{BoundRoute, CHOSEN_KEY, Columns};
 use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
@@ -24,14 +24,34 @@ pub(crate) struct Prepared<'r, M> {
     pub route: &'r BoundRoute,
     /// The least size of a payload that was too large to render, and so was not transformed.
     pub too_large: Option<usize>,
-    /// The first field transform that could not parse the payload, and why.
-    pub unparsed: Option<(&'static str, ScanError)>,
+    /// If they refuse the message, its payload is only its [`Message::key`].
+    pub decisions: Decisions<'r>,
     /// The route that the source gave.
     bound: &'r BoundRoute,
     message: Named<M>,
     stripped: Stripped,
     /// `None`: the message writes its own payload.
     payload: Option<Vec<u8>>,
+    /// The encoded headers, if the transforms may read them.
+    headers: Vec<u8>,
+    split: Option<Box<Split<'r>>>,
+}
+
+/// The progress through the elements of an array.
+struct Split<'r> {
+    /// The payload with the array. `None`: that of the source's message.
+    whole: Option<Vec<u8>>,
+    elements: Vec<Range<usize>>,
+    /// The number of elements so far, including the present one.
+    taken: usize,
+    /// The id and origin time of the present element.
+    identity: (u128, u64),
+    /// Those of the source's message.
+    parent: (u128, u64),
+    /// What the transforms before the split have decided.
+    decisions: Decisions<'r>,
+    /// The index of the transform after the split.
+    next_transform: usize,
 }
 
 impl<'r, M: Message> Prepared<'r, M> {
@@ -51,7 +71,7 @@ impl<'r, M: Message> Prepared<'r, M> {
 
     /// Puts the stripped columns back, for a message that does not reach the name that has them.
     pub fn keep_all_columns(&mut self, scratch: &mut Scratch) -> Result<(), M::Error> {
-        if std::mem::take(&mut self.stripped).as_slice().is_empty() {
+        if self.split.is_some() || std::mem::take(&mut self.stripped).as_slice().is_empty() {
             return Ok(());
         }
         scratch.recycle(self.payload.take().unwrap_or_default());
@@ -82,18 +102,77 @@ impl<'r, M: Message> Prepared<'r, M> {
             }
         }
         let identity = message.identity();
+        // A payload that is no object may be a form, which its content type tells.
+        let first = self.payload.as_deref().or(message.payload()).and_then(|it| it.first());
+        if (transforms.reads_headers || first != Some(&b'{')) && self.headers.is_empty() {
+            self.headers = std::mem::take(&mut scratch.headers);
+            self.headers.extend_from_slice(message.request_headers());
+            message.write_headers(&mut self.headers);
+        }
         let original = message.payload().unwrap_or_default();
-        let observe = |transform: &Transform, outcome: Outcome<'_>| {
-            if let Outcome::Unreadable(error) = outcome
-                && !matches!(transform, Transform::Route(_))
-            {
-                self.unparsed.get_or_insert((transform.name(), error));
+        let input = Input { original, headers: &self.headers, identity, first: 0 };
+        let results = (&mut self.payload, &mut self.decisions);
+        match transforms.apply(input, results, scratch, &mut observe) {
+            None => self.finish(untransformed, scratch),
+            Some((elements, next_transform)) => {
+                self.split = Some(Box::new(Split {
+                    whole: self.payload.take(),
+                    elements,
+                    taken: 0,
+                    identity,
+                    parent: identity,
+                    decisions: std::mem::take(&mut self.decisions),
+                    next_transform,
+                }));
+                self.next_element(scratch, observe);
             }
-            observe(transform, outcome);
-        };
-        let chosen = transforms.apply(original, &mut self.payload, identity, scratch, observe);
-        self.route = chosen.unwrap_or(untransformed);
+        }
         Ok(())
+    }
+
+    /// Whether the source's message had an empty array, so that nothing is left of it.
+    #[inline]
+    pub fn is_nothing(&self) -> bool {
+        self.split.as_ref().is_some_and(|split| split.elements.is_empty())
+    }
+
+    /// Becomes the next element of a split, if there is one.
+    #[inline]
+    pub fn next_element(
+        &mut self,
+        scratch: &mut Scratch,
+        observe: impl FnMut(&Transform, Outcome<'_>),
+    ) -> bool {
+        let Some(split) = self.split.as_deref_mut() else { return false };
+        let Some(range) = split.elements.get(split.taken).cloned() else { return false };
+        let Some((untransformed, transforms)) = self.bound.transforms() else { return false };
+        let whole = split.whole.as_deref().or(self.message.row.payload()).unwrap_or_default();
+        let original = &whole[range];
+        split.identity.0 = element_id(split.parent, split.taken, original);
+        split.taken += 1;
+        self.decisions = split.decisions;
+        // The source's message counts once.
+        split.decisions.passed = None;
+        scratch.recycle(self.payload.take().unwrap_or_default());
+        let (identity, first) = (split.identity, split.next_transform);
+        let input = Input { original, headers: &self.headers, identity, first };
+        transforms.apply(input, (&mut self.payload, &mut self.decisions), scratch, observe);
+        if self.payload.is_none() {
+            self.payload.insert(scratch.take_buffer()).extend_from_slice(original);
+        }
+        self.finish(untransformed, scratch);
+        true
+    }
+
+    /// Acts on the decisions of the transforms.
+    #[inline]
+    fn finish(&mut self, untransformed: &'r BoundRoute, scratch: &mut Scratch) {
+        self.route = self.decisions.route.unwrap_or(untransformed);
+        if self.decisions.refused.is_some() {
+            // No topic may get a field that was to be removed, not even that of the dead letters.
+            scratch.recycle(self.payload.replace(self.message.row.key()).unwrap_or_default());
+        }
+        scratch.trim();
     }
 
     /// The message without its transforms, for one that is too large to render.
@@ -103,26 +182,35 @@ impl<'r, M: Message> Prepared<'r, M> {
         Prepared {
             route,
             too_large: None,
-            unparsed: None,
+            decisions: Decisions::default(),
             bound: route,
             message,
             stripped,
             payload: None,
+            headers: Vec::new(),
+            split: None,
         }
     }
 
-    /// Returns the payload's buffer for the next message.
+    /// Returns the buffers for the next message.
     #[inline]
-    pub fn recycle(self, scratch: &mut Scratch) {
+    pub fn recycle(mut self, scratch: &mut Scratch) {
         if let Some(buffer) = self.payload {
             scratch.recycle(buffer);
+        }
+        if self.headers.capacity() > 0 {
+            self.headers.clear();
+            scratch.headers = self.headers;
         }
     }
 }
 
 impl<M: Message> Columns for &mut Prepared<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
-        self.message.text(index)
+        match index {
+            CHOSEN_KEY => self.decisions.key.as_ref().map(|hash| &hash[..]),
+            _ => self.message.text(index),
+        }
     }
 }
 
@@ -130,12 +218,16 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
     type Error = M::Error;
 
     fn identity(&mut self) -> (u128, u64) {
-        self.message.row.identity()
+        match &self.split {
+            Some(split) => split.identity,
+            None => self.message.row.identity(),
+        }
     }
 
-    /// Messages that the transforms make of one differ in their ids, and so in their positions.
+    /// The elements of a split differ by their number, since a replay may give them other ids.
     fn position(&mut self) -> Position {
-        let difference = self.identity().0 ^ self.message.row.identity().0;
+        let number = self.split.as_ref().map(|split| split.taken);
+        let difference = number.map_or(0, |number| element_id((1, 0), number, &[]));
         self.message.row.position().mixed(difference)
     }
 
@@ -164,11 +256,15 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
     }
 
     fn describe(&self) -> String {
-        self.message.row.describe()
+        let element = self.split.as_ref().map(|split| format!("element {} of ", split.taken));
+        element.unwrap_or_default() + &self.message.row.describe()
     }
 
     fn routed_field(&self) -> Option<String> {
-        self.bound.transforms()?.1.describe_field(self.payload()?)
+        match self.decisions.refused {
+            Some(why) => Some(format!("a payload that {} refuses: {}", why.transform, why.cause)),
+            None => self.bound.transforms()?.1.describe_field(self.payload()?, &self.headers),
+        }
     }
 
     fn mark_held(&mut self) {

@@ -14,14 +14,28 @@ use crate::config::JsonType;
 
 /// The deepest nesting of a field's value under [`Nesting::Limited`]. The limit is jiter's.
 pub(super) const MAX_DEPTH: usize = 200;
+/// The most arrays along one path of an edit, which recurses and scans again for each.
+pub(super) const MAX_ARRAYS: usize = 32;
+/// The most bytes that nested edits add. A value is set once in each element of an array.
+pub(super) const MAX_GROWTH: usize = 16 << 20;
 
-/// Why a payload cannot be scanned.
+/// Why a transform cannot read a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ScanError {
     #[error("the payload is not JSON (at byte {0})")]
     Malformed(usize),
     #[error("the payload has a value that is nested more than {MAX_DEPTH} levels deep")]
     TooDeep,
+    #[error("the payload is {0}, not a JSON object")]
+    NoObject(&'static str),
+    #[error("a key along a path is not Unicode text")]
+    BadKey,
+    #[error("a path leads through more than {MAX_ARRAYS} arrays")]
+    TooManyArrays,
+    #[error("the edits add more than {} MiB to the payload", MAX_GROWTH >> 20)]
+    TooMuchGrowth,
+    #[error("it makes more than {0} messages")]
+    TooManyElements(usize),
 }
 
 /// Whether a scan refuses a value that is nested deeper than [`MAX_DEPTH`].
@@ -57,7 +71,33 @@ impl Scanner {
         path: &[String],
         nesting: Nesting,
     ) -> Result<Option<&'j [u8]>, ScanError> {
-        Ok(self.scan(json, nesting, |cursor| cursor.find(path))?.map(|value| &json[value]))
+        Ok(self.locate(json, path, nesting)?.map(|value| &json[value]))
+    }
+
+    /// The position of what [`Scanner::find`] finds.
+    pub fn locate(
+        &mut self,
+        json: &[u8],
+        path: &[String],
+        nesting: Nesting,
+    ) -> Result<Option<Range<usize>>, ScanError> {
+        self.scan(json, nesting, |cursor| cursor.find(path))
+    }
+
+    /// Passes the position of each element of the array `json` to `found`.
+    pub fn elements(
+        &mut self,
+        json: &[u8],
+        mut found: impl FnMut(Range<usize>),
+    ) -> Result<(), ScanError> {
+        self.scan(json, Nesting::Unlimited, |cursor| {
+            let mut next = cursor.jiter.next_array()?;
+            while next.is_some() {
+                found(cursor.skip()?);
+                next = cursor.jiter.array_step()?;
+            }
+            Ok(())
+        })
     }
 
     /// Passes each member of an object to `found`, and appends its unescaped name to `names`.
@@ -104,7 +144,7 @@ impl Scanner {
         nesting: Nesting,
         read: impl FnOnce(&mut Cursor<'j>) -> Result<T, JiterError>,
     ) -> Result<T, ScanError> {
-        let text = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
+        let text = without_mark(json);
         let jiter = Jiter::with_tape(text, take(&mut self.tape));
         let mut cursor = Cursor { json, offset: json.len() - text.len(), jiter, nesting };
         let result = read(&mut cursor).and_then(|found| cursor.jiter.finish().map(|()| found));
@@ -175,6 +215,15 @@ impl Cursor<'_> {
 
 fn is_too_deep(error: &JiterError) -> bool {
     error.error_type == JiterErrorType::JsonError(JsonErrorType::RecursionLimitExceeded)
+}
+
+fn without_mark(json: &[u8]) -> &[u8] {
+    json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json)
+}
+
+/// The type of a whole payload, if it is well-formed.
+pub(super) fn type_of_payload(json: &[u8]) -> JsonType {
+    type_of(without_mark(json).trim_ascii_start())
 }
 
 /// The type of a well-formed value.

@@ -1,5 +1,8 @@
 //! The transforms, by example and against `serde_json`.
 
+mod nested;
+mod senders;
+
 use std::convert::Infallible;
 
 use fastrand::Rng;
@@ -63,7 +66,8 @@ struct Rig {
 impl Rig {
     /// A source with these lines in `[transforms]`.
     fn new(lines: &str) -> Rig {
-        let bound = if lines.contains("route.") { "" } else { "stream = \"s\"\ntopic = \"t\"" };
+        let is_routed = lines.contains("route.default_stream");
+        let bound = if is_routed { "" } else { "stream = \"s\"\ntopic = \"t\"" };
         let text = format!(
             "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
              [sources.x]\nkind = \"random\"\nto = \"west\"\n{bound}\n\
@@ -448,7 +452,8 @@ fn a_byte_order_mark_hides_no_field_and_stays_in_an_unedited_payload() {
         ("\u{feff} {\"e\": {\"type\":7}}", "\u{feff} {\"e\": {\"type\":7}}"),
     ] {
         let (message, mut is_mapped) = (Bytes(0, payload.as_bytes()), false);
-        let observe = |_: &Transform, it: Outcome<'_>| is_mapped |= it == Outcome::Mapped(b"7");
+        let observe =
+            |_: &Transform, it: Outcome<'_>| is_mapped |= matches!(it, Outcome::Mapped(_));
         let Ok(mut it) = Prepared::new(&rig.route, message, &mut Scratch::default(), observe);
         assert_eq!((Message::payload(&&mut it), is_mapped), (Some(expected.as_bytes()), true));
     }

@@ -6,15 +6,11 @@ use twox_hash::XxHash3_128;
 
 use super::{HttpReply, Submission};
 use crate::fanout::route::Columns;
+use crate::fanout::transform::max_messages;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
 
-/// What Iggy's frame adds to a message, rounded up.
-const FRAME_BYTES: usize = 64;
-/// The frames and user headers of one request's messages may take this many bytes. A body of short
-/// lines would otherwise grow to many times `max_body_bytes`.
-const MAX_OVERHEAD: usize = 8 << 20;
 const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// The messages of a request; at least one.
@@ -23,7 +19,6 @@ pub(super) struct Messages<'a> {
     /// The id of the first message. Those of the others count up from it.
     first_id: u128,
     received_at: u64,
-    count: u32,
 }
 
 impl<'a> Messages<'a> {
@@ -34,34 +29,30 @@ impl<'a> Messages<'a> {
         now: UnixMicros,
         rng: &mut fastrand::Rng,
     ) -> Result<Messages<'a>, HttpReply> {
-        let max = MAX_OVERHEAD / (FRAME_BYTES + submission.headers.len());
-        let count = match payloads(submission).count() {
+        let max = max_messages(submission.headers.len());
+        match payloads(submission).count() {
             0 => return Err(HttpReply::Empty),
             count if count > max => {
                 let text = format!("the body has {count} lines; send at most {max} in a request");
                 return Err(HttpReply::TooLarge(text));
             }
-            count => u32::try_from(count).expect("fewer than MAX_OVERHEAD"),
-        };
+            _ => {}
+        }
         let first_id = match &submission.delivery_id {
             Some(id) => XxHash3_128::oneshot_with_seed(id_seed, id),
             None => rng.u128(..),
         };
-        Ok(Messages { submission, first_id, received_at: now.0, count })
-    }
-
-    pub fn count(&self) -> u32 {
-        self.count
+        Ok(Messages { submission, first_id, received_at: now.0 })
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Webhook<'a>> {
-        let Messages { submission, first_id, received_at, .. } = *self;
+        let Messages { submission, first_id, received_at } = *self;
         (0..).zip(payloads(submission)).map(move |(number, payload)| Webhook {
             // Iggy replaces the id 0 with one of its own.
             id: first_id.wrapping_add(number).max(1),
             received_at,
             payload,
-            headers: &submission.headers,
+            submission,
         })
     }
 }
@@ -84,7 +75,7 @@ pub(super) struct Webhook<'a> {
     id: u128,
     received_at: u64,
     payload: &'a [u8],
-    headers: &'a [u8],
+    submission: &'a Submission,
 }
 
 impl Columns for Webhook<'_> {
@@ -110,7 +101,11 @@ impl Message for Webhook<'_> {
     }
 
     fn write_headers(&mut self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.headers);
+        out.extend_from_slice(&self.submission.headers);
+    }
+
+    fn request_headers(&self) -> &[u8] {
+        &self.submission.routing_headers
     }
 
     fn describe(&self) -> String {

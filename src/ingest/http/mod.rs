@@ -35,6 +35,7 @@ use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
 use crate::fanout::admission::Reason;
 use crate::fanout::route::BoundRoute;
+use crate::fanout::transform::{ScanError, Unreadable, max_messages};
 use crate::fanout::writer::Refusal;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
@@ -64,7 +65,7 @@ pub(crate) enum HttpEvent {
 }
 
 /// A request that is read whole and authenticated.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Submission {
     /// Decompressed.
     pub body: Bytes,
@@ -72,6 +73,8 @@ pub(crate) struct Submission {
     pub is_lines: bool,
     /// The encoded user headers of each message.
     pub headers: Vec<u8>,
+    /// The request headers that the transforms read, in the same encoding.
+    pub routing_headers: Vec<u8>,
     /// The sender's name for this delivery, from which message ids are derived.
     pub delivery_id: Option<Vec<u8>>,
 }
@@ -86,7 +89,7 @@ pub(crate) enum HttpReply {
     },
     /// The body has no message.
     Empty,
-    /// The body has too many lines.
+    /// The body has too many lines or elements.
     TooLarge(String),
     /// Admission refuses a message, and none was sent. A retry would be refused too.
     Refused(String),
@@ -114,6 +117,7 @@ pub(crate) struct Http {
     stopped: Option<&'static str>,
     /// Requests that wait for buffer memory, with their sizes.
     reserving: VecDeque<(RequestId, u64)>,
+    /// Until the reply, because the listener keeps a body in case a reload restarts the source.
     reserved: HashMap<RequestId, u64>,
     submitted: VecDeque<(RequestId, Submission)>,
     /// Requests for a destination that is stalled. They are not appended, so that a sender's
@@ -198,27 +202,39 @@ impl Http {
             Ok(admitted) => admitted,
             Err(refusal) => return self.finish(cx, id, refused(&refusal, submission.is_lines)),
         };
+        let max = max_messages(submission.headers.len());
+        let Some(count) = u32::try_from(admitted.messages()).ok().filter(|it| *it as usize <= max)
+        else {
+            return self.finish(cx, id, too_many(max));
+        };
         let destinations = admitted.destinations();
         if destinations.iter().any(|dest| self.acks.is_stalled(now, *dest)) {
             return self.deferred.push((id, submission));
         }
         let Ok(()) = cx.batch.append_admitted(route, messages.iter(), admitted);
         if destinations.is_empty() {
-            return self.finish(cx, id, HttpReply::Delivered { messages: messages.count() });
+            return self.finish(cx, id, HttpReply::Delivered { messages: count });
         }
-        self.release(id);
-        self.acks.insert(now, id, messages.count(), cx.batch.producer().batches(), &destinations);
+        self.acks.insert(now, id, count, cx.batch.producer().batches(), &destinations);
     }
 
     /// Answers the requests whose messages are acked.
     fn reply_acked(&mut self, cx: &mut SourceCtx<'_>) {
         let SourceCtx { batch, actions, now, .. } = cx;
-        let producer = batch.producer();
+        let (producer, reservations) = (batch.producer(), self.reserved.len());
         let has_recovered = self.acks.advance(
             now.mono,
             |dest| producer.delivered_below(dest),
-            |id, messages| actions.push(reply(id, HttpReply::Delivered { messages })),
+            |id, messages| {
+                if reservations > 0 {
+                    self.reserved.remove(&id);
+                }
+                actions.push(reply(id, HttpReply::Delivered { messages }));
+            },
         );
+        if self.reserved.len() < reservations && !self.reserving.is_empty() {
+            actions.push(Action::Wake(now.mono));
+        }
         if has_recovered && !self.deferred.is_empty() {
             self.deferred.drain(..).rev().for_each(|request| self.submitted.push_front(request));
             actions.push(Action::Wake(now.mono));
@@ -234,14 +250,8 @@ impl Http {
     }
 
     fn finish(&mut self, cx: &mut SourceCtx<'_>, id: RequestId, outcome: HttpReply) {
-        self.release(id);
+        self.reserved.remove(&id);
         cx.request(reply(id, outcome));
-    }
-
-    fn release(&mut self, id: RequestId) {
-        if !self.reserved.is_empty() {
-            self.reserved.remove(&id);
-        }
     }
 }
 
@@ -367,14 +377,24 @@ fn reply(id: RequestId, reply: HttpReply) -> Action {
     Action::Worker(WorkerRequest::Http(id, reply))
 }
 
+fn too_many(max: usize) -> HttpReply {
+    HttpReply::TooLarge(format!("the body has too many elements; send at most {max} in a request"))
+}
+
 /// A full table of destinations and an open circuit are the operator's problem, not the sender's.
 fn refused(refusal: &Refusal, is_lines: bool) -> HttpReply {
-    let subject = match is_lines {
+    let subject = match is_lines || refusal.index > 0 {
         true => format!("message {} of the body", refusal.index + 1),
         false => "the message".to_owned(),
     };
+    match refusal.unreadable {
+        Some(Unreadable { cause: ScanError::TooManyElements(max), .. }) => return too_many(max),
+        Some(why) => return HttpReply::Refused(format!("{subject} is refused, because {why}")),
+        None => {}
+    }
     let Some(reason) = refusal.reason else {
-        let text = "it is not JSON, lacks the routing field, or has a value that is not mapped";
+        let text = "it is not JSON, lacks the routing field or header, or has a value that is not \
+                    mapped";
         let field = refusal.field.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
         return HttpReply::Refused(format!("{subject} has no destination: {text}{field}"));
     };

@@ -7,7 +7,7 @@ use crate::time::UnixMicros;
 
 fn submission(body: &[u8], is_lines: bool, delivery_id: Option<&str>) -> Submission {
     let (body, delivery_id) = (body.to_vec().into(), delivery_id.map(Vec::from));
-    Submission { body, is_lines, headers: Vec::new(), delivery_id }
+    Submission { body, is_lines, delivery_id, ..Submission::default() }
 }
 
 fn messages(submission: &Submission, id_seed: u64) -> Result<Vec<(u128, Vec<u8>)>, HttpReply> {

@@ -22,11 +22,12 @@ pub(super) struct BodyFormat {
 }
 
 impl BodyFormat {
-    pub fn of(headers: &HeaderMap, max_bytes: u64) -> Result<BodyFormat, Rejection> {
+    /// `is_raw`: the body stays in its content encoding.
+    pub fn of(headers: &HeaderMap, max_bytes: u64, is_raw: bool) -> Result<BodyFormat, Rejection> {
         let is_gzip = |coding: &[u8]| {
             coding.eq_ignore_ascii_case(b"gzip") || coding.eq_ignore_ascii_case(b"x-gzip")
         };
-        let mut content = codings(headers, CONTENT_ENCODING, b"identity");
+        let mut content = codings(headers, CONTENT_ENCODING, b"identity").filter(|_| !is_raw);
         let transfer = codings(headers, TRANSFER_ENCODING, b"chunked").next();
         match (content.next(), content.next(), transfer) {
             (None, None, None) => Ok(BodyFormat { is_gzip: false, max_bytes }),

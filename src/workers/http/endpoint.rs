@@ -1,34 +1,40 @@
 //! One path of a source: checks a request and submits it.
 
+use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE};
+use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 
 use super::body::BodyFormat;
 use super::connection::{Connection, Phase};
+use super::credentials::Credentials;
 use super::exchange::{Exchange, Pending, PortCell};
+use super::paths::Paths;
 use super::reply::{self, Rejection, Response};
 use super::signature::Verifier;
 use crate::admin::requests::StatusCounts;
-use crate::config::AdminToken;
 use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::http::Submission;
 use crate::shard::driver::clock::wall;
+use crate::workers::Port;
 
 /// Iggy's kind of a user header that holds bytes.
 const KIND_RAW: u8 = 1;
 /// The longest value of a user header.
 const MAX_VALUE_BYTES: usize = 255;
+/// The media types of a body in which each line is a message.
+const LINES: [&str; 3] = ["application/x-ndjson", "application/ndjson", "application/jsonl"];
 
 pub(super) struct Endpoint {
     pub plan: Arc<HttpPlan>,
-    token: Option<AdminToken>,
+    credentials: Credentials,
     verifier: Option<Verifier>,
     /// In Unix seconds.
     expires_at: Option<u64>,
@@ -38,20 +44,30 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     pub fn new(plan: Arc<HttpPlan>, port: PortCell, counts: Arc<StatusCounts>) -> Endpoint {
-        let (token, verifier) = (plan.token.clone(), plan.signature.as_ref().map(Verifier::new));
-        Endpoint { plan, token, verifier, expires_at: None, port, counts }
+        let credentials = Credentials {
+            token: plan.token.clone(),
+            token_header: plan.token_header.clone(),
+            basic: plan.basic_auth.clone(),
+        };
+        let verifier = plan.signature.as_ref().map(Verifier::new);
+        Endpoint { plan, credentials, verifier, expires_at: None, port, counts }
     }
 
     /// Another path of the same source, with an authentication of its own.
     pub fn for_secret_path(&self, path: &EndpointPlan) -> Endpoint {
         Endpoint {
             plan: self.plan.clone(),
-            token: path.token.clone(),
+            credentials: Credentials { token: path.token.clone(), ..Credentials::default() },
             verifier: path.signature.as_ref().map(Verifier::new),
             expires_at: path.expires_at,
             port: self.port.clone(),
             counts: self.counts.clone(),
         }
+    }
+
+    /// The way to the source, while that runs.
+    pub fn port(&self) -> Option<&Port> {
+        self.port.get().filter(|port| !port.is_closed())
     }
 
     pub fn has_expired(&self) -> bool {
@@ -62,37 +78,23 @@ impl Endpoint {
     /// the body is read, and the signature before the body is inflated. `body` is taken once it is
     /// read to its end.
     pub async fn deliver(
-        &self,
-        mut head: Parts,
-        peer: IpAddr,
+        self: &Arc<Self>,
+        (head, peer): (Parts, IpAddr),
         body: &mut Option<Incoming>,
         connection: &Connection,
-        pending: &Pending,
+        (pending, paths): (&Pending, &RefCell<Paths>),
     ) -> Result<Response, Rejection> {
-        // Iggy's source neither inflates nor splits a body.
-        let is_raw = self.plan.iggy_api;
-        let user_headers = self.user_headers(&head.headers, peer);
-        if is_raw {
-            head.headers.remove(CONTENT_ENCODING);
-        }
         let (plan, headers) = (&*self.plan, &head.headers);
         if head.method != Method::POST {
             return Err(Rejection::Method);
         }
-        if let Some(token) = &self.token
-            && !bearer_token(headers).is_some_and(|shown| token.matches(shown))
-        {
-            return Err(Rejection::Token);
-        }
+        self.credentials.check(headers)?;
         let claim = self.verifier.as_ref().map(|it| it.claim(headers, wall())).transpose()?;
-        let format = BodyFormat::of(headers, plan.max_body_bytes)?;
-        let (is_lines, user_headers) = (!is_raw && is_ndjson(headers), user_headers?);
-        let delivery_id = plan.id_header.as_ref().and_then(|name| headers.get(name));
-        let delivery_id = delivery_id.filter(|id| !id.is_empty()).map(|id| id.as_bytes().to_vec());
-        // The headers refer to hyper's read buffer, which hyper reuses once they are gone.
-        drop(head);
+        // Iggy's source neither inflates nor splits a body.
+        let format = BodyFormat::of(headers, plan.max_body_bytes, plan.iggy_api)?;
+        let mut first = Some(self.submission(headers, peer)?);
 
-        let mut exchange = Exchange::new(pending, &self.port, connection, plan.ack_timeout);
+        let mut exchange = Exchange::new(pending, paths, self.clone(), connection);
         let deadline = connection.enter(Phase::Body) + plan.body_timeout;
         let sent = match body {
             Some(body) => format.read(body, connection, deadline, &mut exchange).await?,
@@ -104,11 +106,43 @@ impl Endpoint {
         if payload.is_empty() {
             return Err(Rejection::Empty);
         }
+        let is_slack = self.verifier.as_ref().is_some_and(Verifier::is_slack);
+        if is_slack && let Some(answer) = reply::slack_challenge(&payload) {
+            return Ok(answer);
+        }
         // The source counts the length of the body, so no spare capacity may stay with it.
-        let body = payload.into_boxed_slice().into();
-        let submission = Submission { body, is_lines, headers: user_headers, delivery_id };
+        let body = Bytes::from(payload.into_boxed_slice());
+        let submission = |to: &Endpoint| {
+            // After a reload the source may want other headers.
+            let known = first.take().filter(|_| Arc::ptr_eq(&to.plan, &self.plan));
+            let rest = known.map_or_else(|| to.submission(headers, peer), Ok)?;
+            Ok(Submission { body: body.clone(), ..rest })
+        };
         let messages = exchange.submit(submission).await?;
-        Ok(if is_raw { reply::queued() } else { reply::delivered(messages) })
+        Ok(match (plan.iggy_api, is_slack) {
+            (true, _) => reply::queued(),
+            (_, true) => reply::empty(),
+            _ => reply::delivered(messages),
+        })
+    }
+
+    /// What the source needs of a request, but for the body.
+    fn submission(&self, headers: &HeaderMap, peer: IpAddr) -> Result<Submission, Rejection> {
+        let plan = &*self.plan;
+        let mut routing_headers = Vec::new();
+        for name in &plan.routing_headers {
+            let value = headers.get(name).map_or(&[][..], |value| value.as_bytes());
+            let value = &value[..value.len().min(MAX_VALUE_BYTES)];
+            encode_typed(&mut routing_headers, name.as_str(), KIND_RAW, value);
+        }
+        let delivery_id = plan.id_header.as_ref().and_then(|name| headers.get(name));
+        Ok(Submission {
+            body: Bytes::new(),
+            is_lines: !plan.iggy_api && is_lines(headers),
+            headers: self.user_headers(headers, peer)?,
+            routing_headers,
+            delivery_id: delivery_id.filter(|id| !id.is_empty()).map(|id| id.as_bytes().to_vec()),
+        })
     }
 
     /// The encoded metadata and `forward_headers`. A repeated header is joined with commas, as HTTP
@@ -142,14 +176,9 @@ impl Endpoint {
     }
 }
 
-fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    let value = str::from_utf8(headers.get(AUTHORIZATION)?.as_bytes()).ok()?;
-    let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim_start_matches(' '))
-}
-
-fn is_ndjson(headers: &HeaderMap) -> bool {
+fn is_lines(headers: &HeaderMap) -> bool {
     let value = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     let media_type = value.and_then(|value| value.split(|byte| *byte == b';').next());
-    media_type.is_some_and(|it| it.trim_ascii().eq_ignore_ascii_case(b"application/x-ndjson"))
+    let media_type = media_type.unwrap_or_default().trim_ascii();
+    LINES.iter().any(|lines| media_type.eq_ignore_ascii_case(lines.as_bytes()))
 }

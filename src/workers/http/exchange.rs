@@ -1,7 +1,8 @@
 //! The messages between a request and its source on the shard.
 //!
 //! The source answers `Reserve` and `Submit`. A request that ends without a final reply, for
-//! whatever reason, sends `Cancel` when its [`Exchange`] is dropped.
+//! whatever reason, sends `Cancel` when its [`Exchange`] is dropped. If a reload restarts the
+//! source, the request waits and asks the new one, because some senders never retry.
 
 use std::cell::{Cell, RefCell};
 use std::sync::{Arc, OnceLock};
@@ -12,6 +13,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::connection::{Connection, Phase};
+use super::endpoint::Endpoint;
+use super::paths::{Paths, wait_while};
 use super::reply::Rejection;
 use crate::batch::FeedId;
 use crate::ingest::http::{HttpEvent, HttpReply, Submission, UNRESERVED_BYTES};
@@ -57,7 +60,8 @@ impl Pending {
 pub(super) struct Exchange<'r> {
     id: u64,
     pending: &'r Pending,
-    port: &'r PortCell,
+    paths: &'r RefCell<Paths>,
+    endpoint: Arc<Endpoint>,
     connection: &'r Connection,
     /// What remains of `ack_timeout`.
     time_left: Duration,
@@ -68,12 +72,13 @@ pub(super) struct Exchange<'r> {
 impl<'r> Exchange<'r> {
     pub fn new(
         pending: &'r Pending,
-        port: &'r PortCell,
+        paths: &'r RefCell<Paths>,
+        endpoint: Arc<Endpoint>,
         connection: &'r Connection,
-        ack_timeout: Duration,
     ) -> Exchange<'r> {
         let id = pending.next_id.replace(pending.next_id.get() + 1);
-        Exchange { id, pending, port, connection, time_left: ack_timeout, is_open: false }
+        let time_left = endpoint.plan.ack_timeout;
+        Exchange { id, pending, paths, endpoint, connection, time_left, is_open: false }
     }
 
     /// Whether the request may buffer `bytes` without a call of [`Exchange::reserve`].
@@ -85,36 +90,66 @@ impl<'r> Exchange<'r> {
     pub async fn reserve(&mut self, bytes: u64) -> Result<Duration, Rejection> {
         let begun = Instant::now();
         let late = "no buffer memory became free within ack_timeout";
-        self.ask(HttpEvent::Reserve { bytes }, begun, late).await?;
+        self.ask(|_| Ok(HttpEvent::Reserve { bytes }), begun, late).await?;
         let waited = begun.elapsed();
         self.time_left = self.time_left.saturating_sub(waited);
         Ok(waited)
     }
 
     /// Waits until Iggy has acked the messages, and returns their number.
-    pub async fn submit(mut self, submission: Submission) -> Result<u32, Rejection> {
+    /// `submission` makes the request for the source's present endpoint.
+    pub async fn submit(
+        mut self,
+        mut submission: impl FnMut(&Endpoint) -> Result<Submission, Rejection>,
+    ) -> Result<u32, Rejection> {
         let begun = self.connection.enter(Phase::Submitted);
         let late = "Iggy did not acknowledge the message within ack_timeout; it may still arrive";
-        let messages = self.ask(HttpEvent::Submit(submission), begun, late).await?;
+        let messages = self.ask(|to| submission(to).map(HttpEvent::Submit), begun, late).await?;
         Ok(messages.expect("a source answers Reserved only to Reserve"))
     }
 
-    /// Sends an event and waits for the reply: `None` for `Reserved`, else the delivered messages.
+    /// Asks the source, and each one that a reload puts in its place before it has answered.
     async fn ask(
         &mut self,
-        event: HttpEvent,
+        mut event: impl FnMut(&Endpoint) -> Result<HttpEvent, Rejection>,
         now: Instant,
+        late: &str,
+    ) -> Result<Option<u32>, Rejection> {
+        let deadline = now + self.time_left;
+        loop {
+            let asked = self.endpoint.port().map(|port| port.feed);
+            let event = event(&self.endpoint)?;
+            let answer = self.ask_once(event, deadline, late).await;
+            if !matches!(answer, Err(Rejection::Unavailable(_))) || Instant::now() >= deadline {
+                return answer;
+            }
+            let source = self.endpoint.plan.key.clone();
+            let restarted = wait_while(self.paths, |paths| paths.is_restarting(&source));
+            let late = || Rejection::unavailable("a reload did not end within ack_timeout");
+            self.connection.until(deadline, restarted).await.ok_or_else(late)?;
+            let present = self.paths.borrow().of_source(&source);
+            match present.filter(|it| it.port().is_some_and(|port| Some(port.feed) != asked)) {
+                Some(endpoint) => (self.endpoint, self.is_open) = (endpoint, false),
+                None => return answer,
+            }
+        }
+    }
+
+    /// Sends an event and waits for the reply: `None` for `Reserved`, else the delivered messages.
+    async fn ask_once(
+        &mut self,
+        event: HttpEvent,
+        deadline: Instant,
         late: &str,
     ) -> Result<Option<u32>, Rejection> {
         if self.pending.is_closed.get() {
             return Err(Rejection::unavailable(STOPPING));
         }
-        let port = self.port.get().filter(|port| !port.is_closed());
+        let port = self.endpoint.port();
         let port = port.ok_or_else(|| Rejection::unavailable("the source is not running"))?;
         let (sender, receiver) = oneshot::channel();
         self.pending.waiting.borrow_mut().insert(self.id, (port.feed, sender));
-        let (connection, deadline) = (self.connection, now + self.time_left);
-        let reply = connection.until(deadline, async {
+        let reply = self.connection.until(deadline, async {
             send(port, WorkerEvent::Http(self.id, event)).await;
             self.is_open = true;
             receiver.await
@@ -138,12 +173,12 @@ impl Drop for Exchange<'_> {
         // Once the listener is closed, no source is left to cancel anything.
         if self.is_open
             && !self.pending.is_closed.get()
-            && let Some(Err(cancel)) =
-                self.port.get().map(|port| port.send(WorkerEvent::Http(self.id, HttpEvent::Cancel)))
+            && let Some(port) = self.endpoint.port()
+            && let Err(cancel) = port.send(WorkerEvent::Http(self.id, HttpEvent::Cancel))
         {
             // Each of these tasks follows an event that the mailbox took, which bounds them.
-            let port = self.port.clone();
-            tokio::task::spawn_local(async move { send(port.wait(), cancel).await });
+            let port = port.clone();
+            tokio::task::spawn_local(async move { send(&port, cancel).await });
         }
     }
 }
@@ -160,23 +195,21 @@ mod tests {
     use tokio::runtime::{Builder, LocalOptions};
 
     use super::*;
-    use crate::config::http::listener::{Address, ListenerPlan};
+    use crate::config::{Config, SystemSecrets};
     use crate::shard::event::Input;
     use crate::shard::mailbox::{ShardCommand, mailbox};
 
     #[test]
     fn a_cancel_outlasts_a_full_mailbox_and_follows_only_an_event_that_was_sent() {
-        let timeout = Duration::from_millis(20);
-        let plan = ListenerPlan {
-            address: Address::Name("unused".into(), 0),
-            tls: None,
-            max_connections: 1,
-            max_header_bytes: 1024,
-            header_timeout: timeout,
-            idle_timeout: timeout,
-        };
+        let text = "[daemon]\nstate_dir = \"s\"\n[clusters.w]\naddress = \"w:1\"\ntoken = \"t\"\n\
+            [sources.x]\nkind = \"http\"\nto = \"w\"\nlisten = \"127.0.0.1:1\"\nstream = \"s\"\n\
+            topic = \"t\"\nack_timeout = \"20ms\"";
+        let config = Config::parse(text, "t.toml", &SystemSecrets).unwrap();
+        let plan = config.routed[0].http().unwrap();
         let (shard, inbox, _signal) = mailbox(1).unwrap();
         let port = Arc::new(OnceLock::from(Port::new(FeedId(0), shard)));
+        let endpoint = Arc::new(Endpoint::new(plan.clone(), port, Arc::default()));
+        let paths = RefCell::default();
         let take = || match inbox.take()? {
             ShardCommand::Input(Input::Worker(_, WorkerEvent::Http(id, event))) => {
                 Some((id, event))
@@ -186,11 +219,11 @@ mod tests {
         let runtime =
             Builder::new_current_thread().enable_time().build_local(LocalOptions::default());
         runtime.unwrap().block_on(async {
-            let (pending, connection) = (Pending::default(), Connection::new(&plan));
+            let (pending, connection) = (Pending::default(), Connection::new(&plan.listener));
             // The first request fills the mailbox, and the second never gets in.
             for _ in 0..2 {
                 let reserved =
-                    Exchange::new(&pending, &port, &connection, timeout).reserve(1).await;
+                    Exchange::new(&pending, &paths, endpoint.clone(), &connection).reserve(1).await;
                 assert!(matches!(reserved, Err(Rejection::Unavailable(_))));
             }
             assert!(matches!(take(), Some((0, HttpEvent::Reserve { bytes: 1 }))));

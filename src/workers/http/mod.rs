@@ -9,6 +9,7 @@
 
 mod body;
 mod connection;
+mod credentials;
 mod endpoint;
 mod exchange;
 mod paths;
@@ -46,7 +47,11 @@ const BACKLOG: i32 = 1024;
 
 /// Every listener of the daemon. To drop it after the shards writes the last replies.
 #[derive(Default)]
-pub(crate) struct Listeners(Vec<Listener>);
+pub(crate) struct Listeners {
+    all: Vec<Listener>,
+    /// The requests of a source that is about to start wait for it.
+    is_reloading: bool,
+}
 
 /// One address. To drop it ends the thread, which frees the address.
 struct Listener {
@@ -67,11 +72,11 @@ impl Listeners {
     ) -> BTreeMap<SourceKey, String> {
         let mut failed = BTreeMap::new();
         for sources in by_address(config) {
-            if self.0.iter().any(|listener| listener.suits(sources[0])) {
+            if self.all.iter().any(|listener| listener.suits(sources[0])) {
                 continue;
             }
-            match Listener::start(&sources, counts) {
-                Ok(listener) => self.0.push(listener),
+            match Listener::start(&sources, counts, self.is_reloading) {
+                Ok(listener) => self.all.push(listener),
                 Err(why) => {
                     failed.extend(sources.iter().map(|it| (it.key.clone(), why.to_string())))
                 }
@@ -84,10 +89,27 @@ impl Listeners {
     /// and ends a listener that has none. A new address may overlap with its address. Blocks.
     pub fn reload(&mut self, config: &Config, counts: &RequestCounts) {
         let groups: Vec<_> = by_address(config).collect();
-        self.0.retain_mut(|listener| {
+        self.all.retain_mut(|listener| {
             let sources = groups.iter().find(|sources| listener.suits(sources[0]));
             sources.map(|sources| listener.reload(sources, counts)).is_some()
         });
+    }
+
+    /// Lets the requests of these sources wait until [`Listeners::end_reload`]. It must precede
+    /// their stop.
+    pub fn begin_reload(&mut self, stopped: &[SourceKey]) {
+        self.is_reloading = true;
+        for source in stopped {
+            if let Some((_, inbox)) = self.find(source) {
+                let _ = inbox.send(Message::Restart(source.clone()));
+            }
+        }
+    }
+
+    /// Every source that could start is connected.
+    pub fn end_reload(&mut self) {
+        self.is_reloading = false;
+        self.all.iter().for_each(|listener| listener.send(Message::Reloaded));
     }
 
     /// Connects a source to its listener.
@@ -106,7 +128,7 @@ impl Listeners {
         })
     }
 
-    /// Answers 503 to the waiting and later requests of a source that its shard has removed.
+    /// Ends the exchanges with a source that its shard has removed.
     pub fn disconnect(&self, source: &SourceKey) {
         if let Some((cell, inbox)) = self.find(source)
             && let Some(port) = cell.get()
@@ -117,19 +139,23 @@ impl Listeners {
     }
 
     fn find(&self, source: &SourceKey) -> Option<(&PortCell, &UnboundedSender<Message>)> {
-        self.0.iter().find_map(|listener| Some((listener.sources.get(source)?, &listener.inbox)))
+        self.all.iter().find_map(|listener| Some((listener.sources.get(source)?, &listener.inbox)))
     }
 }
 
 impl Drop for Listeners {
     /// The listeners write their last replies at the same time.
     fn drop(&mut self) {
-        self.0.iter().for_each(|listener| listener.send(Message::Stop));
+        self.all.iter().for_each(|listener| listener.send(Message::Stop));
     }
 }
 
 impl Listener {
-    fn start(sources: &[&Arc<HttpPlan>], counts: &RequestCounts) -> io::Result<Listener> {
+    fn start(
+        sources: &[&Arc<HttpPlan>],
+        counts: &RequestCounts,
+        is_reloading: bool,
+    ) -> io::Result<Listener> {
         let plan = sources[0].listener.clone();
         let tls = plan.tls.as_ref().map(tls::load).transpose().map_err(io::Error::other)?;
         let socket = bind(&plan).map_err(|error| {
@@ -143,7 +169,7 @@ impl Listener {
             Listener { plan: plan.clone(), inbox: sender, sources: BTreeMap::new(), thread: None };
         let mut paths = Paths::default();
         for &source in sources {
-            paths.add(listener.register(source, counts));
+            paths.add(listener.register(source, counts), is_reloading);
             tracing::info!(source = %source.key, %address, tls = tls.is_some(), "webhook listener");
         }
         // A local runtime cannot move between threads, so its thread reports a failure to build it.

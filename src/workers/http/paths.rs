@@ -1,10 +1,14 @@
 //! The paths of one listener: the `path` of each source, and the secret paths `/e/<id>`.
 //!
 //! A source reports its secret paths once it has read its checkpoint, which may revoke some.
+//! Requests wait here for a source that a reload restarts.
 
+use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashMap;
+use tokio::sync::Notify;
 
 use super::endpoint::Endpoint;
 use super::reply::{self, Rejection, Response};
@@ -19,6 +23,8 @@ pub(super) struct Paths {
     /// By id. The standard hasher is keyed, so the time of a lookup reveals no part of an id.
     secret: std::collections::HashMap<String, Arc<Endpoint>>,
     sources: HashMap<SourceKey, SourceState>,
+    /// Wakes the requests in [`wait_while`].
+    changed: Arc<Notify>,
 }
 
 struct SourceState {
@@ -26,23 +32,54 @@ struct SourceState {
     /// It will report secret paths, and has not yet.
     is_loading: bool,
     is_serving: bool,
+    /// A reload is about to stop or to start it.
+    is_restarting: bool,
 }
 
 impl Paths {
     /// Adds a source, in place of an earlier one with its key.
-    pub fn add(&mut self, endpoint: Endpoint) {
+    pub fn add(&mut self, endpoint: Endpoint, is_restarting: bool) {
         let key = endpoint.plan.key.clone();
         self.remove(&key);
         let endpoint = Arc::new(endpoint);
         self.named.extend(endpoint.plan.path.clone().map(|path| (path, endpoint.clone())));
         let is_loading = endpoint.plan.has_endpoints();
-        self.sources.insert(key, SourceState { endpoint, is_loading, is_serving: false });
+        let state = SourceState { endpoint, is_loading, is_serving: false, is_restarting };
+        self.sources.insert(key, state);
+    }
+
+    pub fn begin_restart(&mut self, source: &SourceKey) {
+        if let Some(state) = self.sources.get_mut(source) {
+            state.is_restarting = true;
+        }
+    }
+
+    pub fn end_restarts(&mut self) {
+        self.sources.values_mut().for_each(|state| state.is_restarting = false);
+        self.changed.notify_waiters();
+    }
+
+    pub fn is_restarting(&self, source: &SourceKey) -> bool {
+        self.sources.get(source).is_some_and(|state| state.is_restarting)
+    }
+
+    /// The endpoint of the source's present configuration.
+    pub fn of_source(&self, source: &SourceKey) -> Option<Arc<Endpoint>> {
+        self.sources.get(source).map(|state| state.endpoint.clone())
+    }
+
+    /// How long a request may wait for secret paths, if some are about to be reported.
+    pub fn loading_timeout(&self) -> Option<Duration> {
+        let starts = |it: &&SourceState| it.is_restarting || it.endpoint.port().is_some();
+        let loading = self.sources.values().filter(|it| it.is_loading).filter(starts);
+        loading.map(|it| it.endpoint.plan.ack_timeout).max()
     }
 
     pub fn remove(&mut self, source: &SourceKey) {
         self.named.retain(|_, endpoint| endpoint.plan.key != *source);
         self.secret.retain(|_, endpoint| endpoint.plan.key != *source);
         self.sources.remove(source);
+        self.changed.notify_waiters();
     }
 
     pub fn update(&mut self, source: &SourceKey, update: ListenerUpdate) {
@@ -52,6 +89,7 @@ impl Paths {
             ListenerUpdate::Endpoints(plans) => plans,
         };
         state.is_loading = false;
+        self.changed.notify_waiters();
         for plan in plans {
             let mut endpoint = Arc::new(state.endpoint.for_secret_path(&plan));
             // The choice must not depend on which source starts first.
@@ -90,5 +128,13 @@ impl Paths {
             true => reply::healthy(),
             false => Rejection::unavailable("no source takes requests").into_response(),
         })
+    }
+}
+
+/// Waits until `holds` is false. Only the listener's thread changes the paths.
+pub(super) async fn wait_while(paths: &RefCell<Paths>, holds: impl Fn(&Paths) -> bool) {
+    let changed = paths.borrow().changed.clone();
+    while holds(&paths.borrow()) {
+        changed.notified().await;
     }
 }

@@ -18,6 +18,10 @@ pub(super) enum Rejection {
     Malformed(String),
     #[error("the token is missing or wrong; send Authorization: Bearer <token>")]
     Token,
+    #[error("the token is missing or wrong; send it in the header {0}")]
+    HeaderToken(HeaderName),
+    #[error("the name or the password is missing or wrong; use Basic authentication")]
+    Basic,
     #[error("{0}")]
     Signature(String),
     #[error("no source has this path")]
@@ -70,6 +74,8 @@ impl Rejection {
         match self {
             Rejection::Empty | Rejection::Malformed(_) => (StatusCode::BAD_REQUEST, None),
             Rejection::Token => unauthorized("Bearer"),
+            Rejection::HeaderToken(_) => unauthorized("Token"),
+            Rejection::Basic => unauthorized("Basic realm=\"tidegate\", charset=\"UTF-8\""),
             Rejection::Signature(_) => unauthorized("Signature"),
             Rejection::Path => (StatusCode::NOT_FOUND, None),
             Rejection::Method => (StatusCode::METHOD_NOT_ALLOWED, Some((ALLOW, "POST"))),
@@ -98,6 +104,23 @@ pub(super) fn delivered(messages: u32) -> Response {
 /// [`delivered`] in the words of Iggy's `http` source.
 pub(super) fn queued() -> Response {
     json(StatusCode::OK, Bytes::from_static(b"{\"status\":\"queued\"}"))
+}
+
+/// [`delivered`] for Slack, which would show a body to its user.
+pub(super) fn empty() -> Response {
+    Response::default()
+}
+
+/// The reply to Slack's test of a new URL, if `body` is that.
+pub(super) fn slack_challenge(body: &[u8]) -> Option<Response> {
+    #[derive(serde::Deserialize)]
+    struct Event {
+        r#type: String,
+        challenge: String,
+    }
+    let event: Event = serde_json::from_slice(body).ok()?;
+    let body = serde_json::json!({ "challenge": event.challenge });
+    (event.r#type == "url_verification").then(|| json(StatusCode::OK, body.to_string().into()))
 }
 
 pub(super) fn healthy() -> Response {

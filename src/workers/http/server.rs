@@ -7,6 +7,7 @@ use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
@@ -25,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use super::connection::{Connection, Observed, Phase};
 use super::endpoint::Endpoint;
 use super::exchange::Pending;
-use super::paths::Paths;
+use super::paths::{Paths, wait_while};
 use super::pool::Pool;
 use super::reply::{Rejection, Response};
 use crate::batch::{FeedId, SourceKey};
@@ -53,6 +54,10 @@ pub(super) enum Message {
     Update(SourceKey, ListenerUpdate),
     /// This feed has been removed, so every reply of it is in front of this message.
     Disconnect(FeedId),
+    /// A reload is about to stop this source, whose requests wait until [`Message::Reloaded`].
+    Restart(SourceKey),
+    Reloaded,
+    /// From a reload, which is about to start the source.
     Add(Box<Endpoint>),
     Remove(SourceKey),
     /// The certificate for new connections.
@@ -95,7 +100,9 @@ impl Server {
                     Message::Reply(id, reply) => server.pending.handle_reply(id, reply),
                     Message::Update(source, it) => server.paths.borrow_mut().update(&source, it),
                     Message::Disconnect(feed) => server.pending.fail_feed(feed),
-                    Message::Add(endpoint) => server.paths.borrow_mut().add(*endpoint),
+                    Message::Restart(source) => server.paths.borrow_mut().begin_restart(&source),
+                    Message::Reloaded => server.paths.borrow_mut().end_restarts(),
+                    Message::Add(endpoint) => server.paths.borrow_mut().add(*endpoint, true),
                     Message::Remove(source) => server.paths.borrow_mut().remove(&source),
                     Message::Tls(tls) => *server.tls.borrow_mut() = Some(tls),
                     Message::Stop => break,
@@ -105,6 +112,7 @@ impl Server {
         let _ = dispatching.await;
         accepting.abort();
         self.pending.close();
+        self.paths.borrow_mut().end_restarts();
         let deadline = Instant::now() + STOP_GRACE;
         while self.connections.owes_replies() && Instant::now() < deadline {
             sleep(Duration::from_millis(1)).await;
@@ -183,6 +191,16 @@ impl Server {
             .await;
     }
 
+    /// The endpoint of a path. A secret one may belong to a source that is about to report it.
+    async fn find(&self, path: &str, connection: &Connection) -> Result<Arc<Endpoint>, Rejection> {
+        let found = self.paths.borrow().find(path);
+        let Err(Rejection::Unavailable(_)) = found else { return found };
+        let Some(timeout) = self.paths.borrow().loading_timeout() else { return found };
+        let loaded = wait_while(&self.paths, |paths| paths.loading_timeout().is_some());
+        connection.until(connection.enter(Phase::Body) + timeout, loaded).await;
+        self.paths.borrow().find(path)
+    }
+
     async fn answer(
         &self,
         request: Request<Incoming>,
@@ -195,14 +213,15 @@ impl Server {
             matches!(head.method, Method::GET | Method::HEAD) && head.uri.path() == "/health";
         let sends = !head.method.is_safe();
         let health = is_probe.then(|| self.paths.borrow().health()).flatten();
-        let found = self.paths.borrow().find(head.uri.path());
+        let found = self.find(head.uri.path(), connection).await;
         let endpoint = found.as_ref().ok().filter(|_| health.is_none()).cloned();
         let outcome = match (health, found) {
             (Some(health), _) => Ok(health),
             (_, Err(rejection)) => Err(rejection),
             _ if peer.is_surplus => Err(Rejection::unavailable("max_connections is reached")),
             (_, Ok(endpoint)) => {
-                endpoint.deliver(head, peer.address, &mut unread, connection, &self.pending).await
+                let listener = (&self.pending, &self.paths);
+                endpoint.deliver((head, peer.address), &mut unread, connection, listener).await
             }
         };
         if let Some(rejection) = outcome.as_ref().err().filter(|_| sends) {

@@ -5,6 +5,8 @@
 //! | GitHub | `X-Hub-Signature-256: sha256=HEX` | the body |
 //! | Stripe | `Stripe-Signature: t=TIME,v1=HEX,v1=HEX` | `TIME.body` |
 //! | Standard Webhooks | `webhook-id`, `webhook-timestamp`, `webhook-signature` | `ID.TIME.body` |
+//! | Svix | the same, each with `svix-` | `ID.TIME.body` |
+//! | Slack | `X-Slack-Request-Timestamp`, `X-Slack-Signature: v0=HEX` | `v0:TIME:body` |
 //!
 //! The headers are checked first, so that an unsigned or expired request buffers no body.
 
@@ -21,6 +23,9 @@ use crate::config::http::signature::{Encoding, GITHUB_PREFIX, Scheme, SignatureP
 use crate::time::UnixMicros;
 
 type Tag = Vec<u8>;
+
+const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook-signature"];
+const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
 
 /// The scheme and the key of one source.
 pub(super) struct Verifier {
@@ -42,6 +47,10 @@ impl Verifier {
             _ => hmac::HMAC_SHA256,
         };
         Verifier { scheme: plan.scheme.clone(), key: hmac::Key::new(algorithm, &plan.key) }
+    }
+
+    pub fn is_slack(&self) -> bool {
+        matches!(self.scheme, Scheme::Slack { .. })
     }
 
     /// Parses the signature headers and checks their timestamp against `now`.
@@ -75,15 +84,24 @@ impl Verifier {
                 (name, tags.collect())
             }
             Scheme::StandardWebhooks { replay_window } => {
-                let name = "webhook-signature";
-                let (id, time) =
-                    (text(headers, "webhook-id")?, text(headers, "webhook-timestamp")?);
+                let is_svix = !headers.contains_key(STANDARD_HEADERS[2])
+                    && headers.contains_key(SVIX_HEADERS[2]);
+                let [id, time, name] = if is_svix { SVIX_HEADERS } else { STANDARD_HEADERS };
+                let (id, time) = (text(headers, id)?, text(headers, time)?);
                 check_timestamp(time, *replay_window, now)?;
                 sign(&[id, ".", time, "."]);
                 let tags = text(headers, name)?.split(' ');
                 let tags =
                     tags.filter_map(|tag| decode(tag.strip_prefix("v1,")?, Encoding::Base64));
                 (name, tags.collect())
+            }
+            Scheme::Slack { replay_window } => {
+                let (name, time) =
+                    ("x-slack-signature", text(headers, "x-slack-request-timestamp")?);
+                check_timestamp(time, *replay_window, now)?;
+                sign(&["v0:", time, ":"]);
+                let tag = text(headers, name)?.strip_prefix("v0=");
+                (name, Vec::from_iter(tag.and_then(|tag| decode(tag, Encoding::Hex))))
             }
         };
         tags.retain(|tag| tag.len() == self.key.algorithm().digest_algorithm().output_len());
@@ -185,9 +203,12 @@ mod tests {
         let plan =
             SignaturePlan { scheme: Scheme::StandardWebhooks { replay_window: WINDOW }, key };
         let time = STANDARD_TIME.to_string();
-        let headers =
-            [("webhook-id", id), ("webhook-timestamp", &time), ("webhook-signature", value)];
-        accepts(&plan, &headers, r#"{"test": 2432232314}"#, at)
+        let [standard, svix] = [STANDARD_HEADERS, SVIX_HEADERS].map(|[one, two, three]| {
+            let headers = [(one, id), (two, time.as_str()), (three, value)];
+            accepts(&plan, &headers, r#"{"test": 2432232314}"#, at)
+        });
+        assert_eq!(standard, svix);
+        standard
     }
 
     #[test]
@@ -234,6 +255,23 @@ mod tests {
         assert!(!standard_accepts("msg_other", STANDARD, time));
         assert!(!standard_accepts(id, STANDARD, time + 301));
         assert!(!standard_accepts(id, STANDARD, time - 301));
+    }
+
+    #[test]
+    fn slack_signs_the_time_and_the_body() {
+        let plan =
+            SignaturePlan { scheme: Scheme::Slack { replay_window: WINDOW }, key: "s".into() };
+        // `printf 'v0:1700000000:a=1' | openssl dgst -sha256 -hmac s`
+        let tag = "v0=baa562611546f511413b6ba5910bcd4c0837741923e0fbfac6ab03202b8871c3";
+        let slack = |time, tag, body, at: u64| {
+            let headers = [("x-slack-request-timestamp", time), ("x-slack-signature", tag)];
+            accepts(&plan, &headers, body, 1_700_000_000 + at)
+        };
+        assert!(slack("1700000000", tag, "a=1", 300));
+        assert!(!slack("1700000000", tag, "a=1", 301));
+        assert!(!slack("1700000001", tag, "a=1", 0));
+        assert!(!slack("1700000000", tag, "a=2", 0));
+        assert!(!slack("1700000000", &tag[3..], "a=1", 0));
     }
 
     #[test]

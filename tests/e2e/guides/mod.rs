@@ -121,8 +121,15 @@ fn receive_webhooks() {
     reader.follow(&mut page, "Set up a listener", 3);
     assert_eq!(arrived(&reader, "webhooks", "events", 1)[0].raw, br#"{"hello":1}"#);
     reader.stop();
-    reader.follow(&mut page, "Authentication", 3);
-    assert_eq!(arrived(&reader, "webhooks", "github", 1)[0].raw, br#"{"action":"opened"}"#);
+    let replies = reader.follow(&mut page, "GitHub, Stripe and Slack", 3);
+    assert!(replies.ends_with(r#"{"challenge":"abc"}"#), "{replies}");
+    for (stream, topic, payload) in [
+        ("github", "pushes", r#"{"repository":{"id":1}}"#),
+        ("stripe", "invoices", r#"{"type":"invoice.paid","data":{"object":{}}}"#),
+        ("slack", "messages", r#"{"event":{"type":"message"}}"#),
+    ] {
+        assert_eq!(arrived(&reader, stream, topic, 1)[0].raw, payload.as_bytes());
+    }
     reader.stop();
     page.assert_all_ran();
 }

@@ -23,8 +23,10 @@ use crate::support::stage::limit;
 use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually};
 
 /// All that a block finds in its `PATH`, beside `tidegate`.
-const PROGRAMS: [&str; 11] =
-    ["bash", "cat", "chmod", "curl", "cut", "install", "jq", "openssl", "rm", "script", "sed"];
+const PROGRAMS: [&str; 12] = [
+    "bash", "cat", "chmod", "curl", "cut", "date", "install", "jq", "openssl", "rm", "script",
+    "sed",
+];
 
 pub struct Reader {
     daemon: Option<Daemon>,

@@ -8,6 +8,7 @@ mod outcomes;
 mod requests;
 mod routing;
 mod runtime_api;
+mod senders;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

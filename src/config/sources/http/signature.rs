@@ -41,7 +41,11 @@ pub(crate) enum Scheme {
     Stripe {
         replay_window: Duration,
     },
+    /// Also under the header names of Svix.
     StandardWebhooks {
+        replay_window: Duration,
+    },
+    Slack {
         replay_window: Duration,
     },
 }
@@ -63,10 +67,11 @@ impl fmt::Debug for SignaturePlan {
 type ReadScheme = fn(&Section<'_>) -> Scheme;
 
 /// Each scheme with its table in `keys.toml` and its reader.
-const SCHEMES: [(&str, (&str, ReadScheme)); 4] = [
+const SCHEMES: [(&str, (&str, ReadScheme)); 5] = [
     ("github", ("github_signature", github)),
     ("stripe", ("timed_signature", |table| Scheme::Stripe { replay_window: replay_window(table) })),
     ("standard-webhooks", ("timed_signature", standard_webhooks)),
+    ("slack", ("timed_signature", |table| Scheme::Slack { replay_window: replay_window(table) })),
     ("hmac-sha256", ("hmac_signature", hmac_sha256)),
 ];
 

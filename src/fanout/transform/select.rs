@@ -1,0 +1,144 @@
+//! Finds the value that routes a message: a field of a JSON payload or of a form, or a header.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use super::scan::{Nesting, ScanError, Scanner, type_of};
+use crate::config::{JsonType, Selector};
+use crate::fanout::naming::shortened;
+
+const FORM: &[u8] = b"application/x-www-form-urlencoded";
+/// The field of a form in which GitHub and Slack send their JSON.
+const FORM_JSON: &str = "payload";
+
+/// A string, a number or a boolean.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Scalar<'a> {
+    /// A string without its quotes and escapes, and anything else as it is written.
+    pub text: Cow<'a, [u8]>,
+    is_string: bool,
+}
+
+impl Scalar<'_> {
+    fn into_owned(self) -> Scalar<'static> {
+        Scalar { text: Cow::Owned(self.text.into_owned()), is_string: self.is_string }
+    }
+}
+
+impl fmt::Display for Scalar<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = shortened(&self.text);
+        if self.is_string { write!(f, "{text:?}") } else { f.write_str(&text) }
+    }
+}
+
+/// The parts of a message that a [`Selector`] can name.
+#[derive(Clone, Copy)]
+pub(crate) struct Parts<'a> {
+    pub payload: &'a [u8],
+    /// Encoded as user headers.
+    pub headers: &'a [u8],
+    /// Without a content type, the payload may be a form.
+    pub has_forms: bool,
+}
+
+impl<'a> Parts<'a> {
+    /// `None` if the value is absent, null, an array or an object.
+    #[inline]
+    pub(super) fn select(
+        self,
+        selector: &Selector,
+        scanner: &mut Scanner,
+    ) -> Result<Option<Scalar<'a>>, ScanError> {
+        match selector {
+            Selector::Header(name) => Ok(header(self.headers, name)),
+            Selector::Field(path) => json_field(self.payload, path, scanner)
+                .or_else(|error| self.form_field(path, scanner).ok_or(error)),
+        }
+    }
+
+    /// The path begins at a field of the form, or else within the JSON of [`FORM_JSON`]. `None` if
+    /// the payload is no form that has one of the two.
+    #[cold]
+    fn form_field(self, path: &[String], scanner: &mut Scanner) -> Option<Option<Scalar<'a>>> {
+        let is_form = header(self.headers, "content-type").map_or(self.has_forms, |value| {
+            let media_type = value.text.split(|byte| *byte == b';').next().unwrap_or_default();
+            media_type.trim_ascii().eq_ignore_ascii_case(FORM)
+        });
+        let (first, rest) = path.split_first().filter(|_| is_form)?;
+        let field = |name: &str| {
+            let named = form_urlencoded::parse(self.payload).filter(|(key, _)| key == name);
+            named.last().map(|(_, value)| value.into_owned().into_bytes())
+        };
+        let (json, path) = match field(first) {
+            Some(text) if rest.is_empty() => {
+                return Some(Some(Scalar { text: text.into(), is_string: true }));
+            }
+            Some(json) => (json, rest),
+            None => (field(FORM_JSON)?, path),
+        };
+        Some(json_field(&json, path, scanner).ok()?.map(Scalar::into_owned))
+    }
+}
+
+#[inline]
+fn json_field<'j>(
+    json: &'j [u8],
+    path: &[String],
+    scanner: &mut Scanner,
+) -> Result<Option<Scalar<'j>>, ScanError> {
+    let value = scanner.find(json, path, Nesting::Limited)?.unwrap_or_default();
+    Ok(match type_of(value) {
+        JsonType::String => {
+            let written = &value[1..value.len() - 1];
+            let unescape = || scanner.with_string(value, |text| text.as_bytes().to_vec());
+            let unescaped = written.contains(&b'\\').then(unescape).flatten();
+            Some(Scalar { text: unescaped.map_or(written.into(), Cow::Owned), is_string: true })
+        }
+        JsonType::Number | JsonType::Boolean => {
+            Some(Scalar { text: value.into(), is_string: false })
+        }
+        JsonType::Null | JsonType::Array | JsonType::Object => None,
+    })
+}
+
+/// The first header with exactly this name, or else the first with this name in another case. The
+/// search ends at a header that is cut short.
+fn header<'h>(mut encoded: &'h [u8], name: &str) -> Option<Scalar<'h>> {
+    let mut next = || {
+        let (kind, rest) = encoded.split_first()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let bytes;
+        (bytes, encoded) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        Some((*kind, bytes))
+    };
+    let mut similar = None;
+    while let Some(((_, key), value)) = next().and_then(|key| Some((key, next()?))) {
+        if key == name.as_bytes() {
+            return header_value(value);
+        }
+        similar = similar.or(key.eq_ignore_ascii_case(name.as_bytes()).then_some(value));
+    }
+    header_value(similar?)
+}
+
+/// The text of a value of one of Iggy's kinds, whose numbers are little-endian.
+fn header_value((kind, bytes): (u8, &[u8])) -> Option<Scalar<'_>> {
+    let widened = |fill: u8| {
+        let mut all = [fill; 16];
+        all.get_mut(..bytes.len())?.copy_from_slice(bytes);
+        Some(all)
+    };
+    let text = match kind {
+        3 => (*bytes.first()? != 0).to_string(),
+        4..=8 => {
+            let sign = if *bytes.last()? < 0x80 { 0 } else { 0xff };
+            i128::from_le_bytes(widened(sign)?).to_string()
+        }
+        9..=13 => u128::from_le_bytes(widened(0)?).to_string(),
+        14 => f32::from_le_bytes(bytes.try_into().ok()?).to_string(),
+        15 => f64::from_le_bytes(bytes.try_into().ok()?).to_string(),
+        _ => return Some(Scalar { text: bytes.into(), is_string: true }),
+    };
+    Some(Scalar { text: text.into_bytes().into(), is_string: false })
+}

@@ -1,0 +1,139 @@
+//! Paths in the field transforms, and payloads that they cannot read.
+
+use super::super::scan::MAX_ARRAYS;
+use super::*;
+
+const DELETE: &str = "delete_fields.paths = [\"c.email\", [\"a.b\", \"x\"]]";
+
+/// Why the transforms refuse a payload, if they do.
+fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
+    let message = Bytes(2, payload);
+    let Ok(mut it) = Prepared::new(&rig.route, message, &mut Scratch::default(), |_, _| {});
+    let cause = it.decisions.refused?.cause;
+    assert_eq!(Message::payload(&&mut it), Some(&b"null"[..]));
+    Some(cause)
+}
+
+#[test]
+fn a_path_reaches_every_occurrence_and_keeps_the_other_bytes() {
+    let mut rig = Rig::new(DELETE);
+    for (payload, expected) in [
+        (r#"{"c":{"email":1,"id": 1.0},"email":2}"#, r#"{"c":{"id": 1.0},"email":2}"#),
+        (r#"{"c":[{"email":1},7,[{"email":2}],{ "n":1 }]}"#, r#"{"c":[{},7,[{}],{ "n":1 }]}"#),
+        (r#"{"c":{"email":1},"\u0063":{"\u0065mail":2,"email":3}}"#, r#"{"c":{},"\u0063":{}}"#),
+        ("\u{feff} [{\"c\":{\"email\":1}}]\n", r#"[{"c":{}}]"#),
+        (r#"{"a.b":{"x":1},"a":{"b":{"x":1}}}"#, r#"{"a.b":{},"a":{"b":{"x":1}}}"#),
+        (r#"{ "c": [ ], "c": null }"#, r#"{ "c": [ ], "c": null }"#),
+        ("null", "null"),
+    ] {
+        assert_eq!(rig.edit(payload), expected);
+    }
+    let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
+    let payload = format!(r#"{{"c":{{"d":{deep},"email":1}}}}"#);
+    assert_eq!(rig.edit(&payload), format!(r#"{{"c":{{"d":{deep}}}}}"#));
+}
+
+#[test]
+fn every_field_transform_takes_paths() {
+    let payload = r#"{"a":[{"k":1,"s":2},{"s":3},4],"b":"text"}"#;
+    for (lines, expected) in [
+        (
+            "add_fields.paths = [{ key = \"m.n.k\", value.static = 0 }, \
+             { key = \"b.k\", value.static = 0 }]",
+            r#"{"a":[{"k":1,"s":2},{"s":3},4],"b":"text","m":{"n":{"k":0}}}"#,
+        ),
+        (
+            "update_fields.paths = [{ key = \"a.k\", value.static = 0, condition = \"key_exists\" }\
+             , { key = \"m.k\", value.static = 0, condition = \"key_exists\" }]",
+            r#"{"a":[{"k":0,"s":2},{"s":3},4],"b":"text"}"#,
+        ),
+        ("filter_fields.keep_paths = [\"a.k\", \"b.k\"]", r#"{"a":[{"k":1},{}]}"#),
+        (
+            "filter_fields = { keep_paths = [\"a.k\"], keep_fields = [\"a\"] }",
+            r#"{"a":[{"k":1,"s":2},{"s":3},4]}"#,
+        ),
+        ("unwrap_envelope.path = \"b\"", r#""text""#),
+    ] {
+        assert_eq!(Rig::new(lines).edit(payload), expected, "{lines}");
+    }
+}
+
+#[test]
+fn a_payload_in_which_the_field_could_hide_is_refused() {
+    let fields = Rig::new("delete_fields = { fields = [\"email\"], on_unreadable = \"refuse\" }");
+    assert_eq!(refusal(&fields, br#"[{"email":1}]"#), Some(ScanError::NoObject("an array")));
+    let paths = Rig::new(DELETE);
+    for payload in [
+        &br#"{"email":1,"n":NaN}"#[..],
+        br#"{"email":1} x"#,
+        br#"{}{"email":1}"#,
+        br#"null{"email":1}"#,
+        b"{\"\xe9\":0,\"email\":1}",
+        br#""{\"email\":1}""#,
+        b"email=1",
+        b"{\0}\0",
+    ] {
+        assert!(refusal(&fields, payload).is_some() && refusal(&paths, payload).is_some());
+    }
+    assert_eq!(refusal(&paths, b"{\"c\":{\"\xe9\":0,\"email\":1}}"), Some(ScanError::BadKey));
+    for (arrays, cause) in [(MAX_ARRAYS, None), (MAX_ARRAYS + 1, Some(ScanError::TooManyArrays))] {
+        let payload = format!(r#"{{"c":{}{{}}{}}}"#, "[".repeat(arrays), "]".repeat(arrays));
+        assert_eq!(refusal(&paths, payload.as_bytes()), cause);
+    }
+    let value = "v".repeat(100_000);
+    let add =
+        Rig::new(&format!("add_fields.paths = [{{ key = \"k\", value.static = {value:?} }}]"));
+    let many = format!("[{}{{}}]", "{},".repeat(200));
+    assert_eq!(refusal(&add, many.as_bytes()), Some(ScanError::TooMuchGrowth));
+}
+
+#[test]
+fn a_refused_message_follows_the_admission_policy() {
+    let letters = "\"dead_letter\"\ndead_letter = { stream = \"s\", topic = \"dead\" }";
+    for (policy, written, held) in [("\"error\"", 1, 1), ("\"drop\"", 0, 0), (letters, 1, 0)] {
+        let admission = format!("[sources.x.routing.admission]\non_admission_failure = {policy}");
+        let mut rig = Rig::new(&format!("{DELETE}\n{admission}"));
+        let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
+        let Ok(()) = batch.append(&rig.route, Bytes(1, b"text"));
+        assert_eq!(rig.producer.open_messages(), written, "{policy}");
+        assert_eq!(rig.producer.scratch.unreadable, UnreadableCounts { passed: 0, refused: 1 });
+        rig.producer.close(Default::default());
+        let troubles = rig.producer.troubles(Default::default());
+        assert_eq!(troubles.len(), held, "{policy}");
+        assert!(
+            troubles.iter().all(|it| it.reason == UNREADABLE && it.detail.contains("not JSON"))
+        );
+    }
+}
+
+#[test]
+fn deleting_a_path_agrees_with_serde_json() {
+    fn delete(value: &mut Value, path: &[&str]) {
+        match (value, path) {
+            (Value::Array(items), _) => items.iter_mut().for_each(|item| delete(item, path)),
+            (Value::Object(object), [name]) => drop(object.remove(*name)),
+            (Value::Object(object), [name, rest @ ..]) => {
+                object.get_mut(*name).into_iter().for_each(|inner| delete(inner, rest));
+            }
+            _ => {}
+        }
+    }
+    let mut rig = Rig::new("delete_fields.paths = [\"e.type\", \"d.e.k\", \"e.d\", \"k\"]");
+    let (mut rng, mut changed) = (Rng::with_seed(35), 0);
+    for _ in 0..5_000 {
+        let mut text = String::new();
+        generate(&mut rng, 4, &mut text);
+        if rng.u8(..8) == 0 {
+            text.remove(text.floor_char_boundary(rng.usize(..text.len())));
+        }
+        let edited: Value = serde_json::from_str(&rig.edit(&text)).unwrap_or_default();
+        let mut expected: Value = serde_json::from_str(&text).unwrap_or_default();
+        changed += u32::from(edited != expected);
+        for path in [&["e", "type"][..], &["d", "e", "k"], &["e", "d"], &["k"]] {
+            delete(&mut expected, path);
+        }
+        let is_readable = expected.is_object() || expected.is_array();
+        assert_eq!(edited, if is_readable { expected } else { Value::Null }, "{text}");
+    }
+    assert!(changed > 1_000, "{changed}");
+}
