@@ -88,6 +88,9 @@ pub(crate) use sources::postgres_poll::custom_query::Token as QueryToken;
 pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;
 pub(crate) use transforms::Transform;
+#[cfg(test)]
+pub(crate) use transforms::encode::parse_avro_schema;
+pub(crate) use transforms::encode::{AvroType, Encoding};
 pub(crate) use transforms::fields::{
     Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldTransform,
     FieldValue, JsonType, ObjectEdit, TextPattern, ValuePattern,

@@ -376,7 +376,7 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "partition_id_out_of_range" => "the topic has no such partition",
         "not_captured" => return "all that would hold if the table were captured".to_owned(),
         "empty_array" => return "an empty array makes no message".to_owned(),
-        UNREADABLE => "its payload is sent nowhere",
+        UNREADABLE => "a transform refuses its payload",
         "cap" => "max_destinations is reached",
         _ => "nothing names a destination",
     };

@@ -186,3 +186,49 @@ fn a_provider_supplies_the_sources_and_a_mapping_at_the_start_and_at_a_reload() 
     eventually(limit(), "40 messages", || when(count() == 40));
     daemon.stop();
 }
+
+#[test]
+fn avro_is_encoded_after_the_transforms_and_a_misfit_is_held_or_dead_lettered() {
+    let rig = Rig::new();
+    fs::remove_file(rig.home.path().join("connectors/typed.toml")).expect("removed");
+    let schema = |kind: &str| {
+        let field = serde_json::json!({ "name": "note", "type": kind });
+        let record = serde_json::json!({ "type": "record", "name": "r", "fields": [field] });
+        rig.write("note.avsc", &record.to_string());
+    };
+    let source = rig.source("load", "avro");
+    let source =
+        source.replace("[plugin_config]", "avro_schema_path = \"note.avsc\"\n[plugin_config]");
+    rig.write("connectors/load.toml", &source);
+    schema("int");
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors"), &rig.home);
+    eventually(limit(), "a held message", || {
+        let detail = daemon.status()?["sources"][0]["detail"].as_str()?.to_owned();
+        when(detail.contains("the field \"note\" does not fit"))
+    });
+    daemon.stop();
+
+    let payloads = |topic: &TopicName| {
+        eventually(limit(), "20 messages", || {
+            rig.pair.down.topic(topic)?;
+            let all = rig.pair.down.dump(topic, 0, 0).into_iter().map(|it| it.payload.to_vec());
+            Some(all.collect::<Vec<_>>()).filter(|all| all.len() == 20)
+        })
+    };
+    schema("string");
+    let daemon = Daemon::spawn(rig.command("run --iggy-connectors"), &rig.home);
+    assert_eq!(payloads(&rig.topic), [b"\x16${env:HOME}"; 20]);
+
+    schema("int");
+    let admission = format!(
+        "[plugin_config.routing.admission]\non_admission_failure = \"dead_letter\"\n\
+         dead_letter = {{ stream = {:?}, topic = \"dead\" }}",
+        rig.topic.stream
+    );
+    rig.write("connectors/load.toml", &(source.replace("count = 20", "count = 40") + &admission));
+    rig.output("reload --iggy-connectors", 0);
+    for payload in payloads(&TopicName::new(&rig.topic.stream, "dead")) {
+        assert!(String::from_utf8_lossy(&payload).contains("\"title\":\"Hello\""));
+    }
+    daemon.stop();
+}

@@ -13,8 +13,7 @@ use crate::config::routing::NAMING_KEYS;
 use crate::config::sources::background_refused;
 
 /// The keys of a `[[streams]]` entry that have no effect: batches are sized and timed by load.
-const UNUSED_STREAM_KEYS: &[&str] =
-    &["batch_length", "linger_time", "avro_schema_json", "avro_schema_path"];
+const UNUSED_STREAM_KEYS: &[&str] = &["batch_length", "linger_time"];
 /// Keys of the runtime that a file may have at its top or in `plugin_config`.
 pub(super) const COMMIT_KEYS: [&str; 2] = ["commit_failure_threshold", "commit_stop_grace"];
 const SCHEMAS: &[&str] = &["json", "raw", "text", "avro", "proto", "flat_buffer"];
@@ -38,6 +37,7 @@ pub(super) struct Stream {
     pub stream: Item,
     pub topic: Item,
     pub schema: (&'static str, Place),
+    pub avro_schema: Option<Item>,
 }
 
 /// `None` if the connector is disabled. With errors in `findings`, the source is incomplete.
@@ -88,8 +88,7 @@ pub(super) fn read(
         source.table.set("import_state", &*state.to_string_lossy());
     }
     let transforms = transforms::read(&input.table("transforms"));
-    check_schema(&source, payload, findings);
-    let transforms = applied(transforms, payload, findings);
+    let transforms = applied(transforms, encoding(&source, payload, findings), payload, findings);
     // A mirror that is not routed copies exactly once without the key.
     let exactly_once = input.enabled("exactly_once", false).map(|place| place.item(true));
     if payload != Payload::Mirrored || routing.is_some() || !transforms.is_empty() {
@@ -149,28 +148,51 @@ fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
         let advice = "remove the key; messages are then balanced over the partitions";
         findings.fail(&item.place, words("a fixed partition is not available", "none", advice));
     }
+    let file = entry.text("avro_schema_path").map(|path| environment.file_item(&path));
+    let avro_schema = entry.text("avro_schema_json").or(file);
     entry.skip(UNUSED_STREAM_KEYS);
     entry.finish();
-    Some(Stream { stream: stream?, topic: topic?, schema })
+    Some(Stream { stream: stream?, topic: topic?, schema, avro_schema })
 }
 
-/// Refuses a schema with which Iggy would send other bytes than the source produces.
-fn check_schema(source: &Source, payload: Payload, findings: &Findings) {
-    let Some(Stream { schema: (schema, place), .. }) = &source.stream else { return };
-    let said = match *schema {
-        "json" if payload == Payload::Text => words(
+/// The transform that encodes as the stream's schema does. A schema without one is refused.
+fn encoding(source: &Source, payload: Payload, findings: &Findings) -> Option<Item> {
+    let Stream { schema: (schema, place), avro_schema, .. } = source.stream.as_ref()?;
+    let refuse = |seen: &str, expected: &str, advice: &str| {
+        findings.fail(place, words(seen, expected, advice));
+        None
+    };
+    let format = match (*schema, payload) {
+        ("json", Payload::Text) => refuse(
             "the schema \"json\" for a text payload, which Iggy would send as a quoted string",
             "\"text\"",
             "set \"text\", and have the consumers read the text without quotes",
         ),
-        "json" | "raw" | "text" => return,
-        _ => words(
-            format!("the schema {schema:?} is not available"),
-            "\"json\", \"text\" or \"raw\"",
+        ("flat_buffer", _) => refuse(
+            "the schema \"flat_buffer\" is not available",
+            "any other schema",
             "leave this source to Iggy's runtime, or have the consumers read JSON",
         ),
-    };
-    findings.fail(place, said);
+        ("avro", Payload::Json | Payload::Text) if avro_schema.is_none() => refuse(
+            "the schema \"avro\" alone, with which Iggy rejects every message",
+            "avro_schema_json or avro_schema_path",
+            "add one of them",
+        ),
+        ("avro", Payload::Json | Payload::Text) => Some("avro"),
+        ("proto", Payload::Json) => Some("proto_json"),
+        ("proto", Payload::Text) => Some("proto_text"),
+        ("proto", _) => Some("proto_bytes"),
+        _ => None,
+    }?;
+    if source.table.get("kind").and_then(Item::text) == Some("plugin") {
+        let seen = "the payloads are encoded as JSON, whatever format the plug-in declares";
+        let advice = format!("else change [tidegate.sources.{}.transforms.encode]", source.name);
+        findings.warn(place, words(seen, "a plug-in of JSON", advice));
+    }
+    let mut encode = place.table();
+    encode.set("format", format);
+    encode.put("schema", avro_schema.clone().filter(|_| format == "avro"));
+    Some(encode)
 }
 
 /// Removes the keys that only a mirror without transforms and routing has.
@@ -187,9 +209,10 @@ fn to_routed_mirror(table: &mut Item) {
     table.put("include", include);
 }
 
-/// Iggy edits only the payloads that their source declares as JSON.
+/// Iggy edits only the payloads that their source declares as JSON. It encodes them last.
 fn applied(
     mut transforms: Vec<(String, Item)>,
+    encode: Option<Item>,
     payload: Payload,
     findings: &Findings,
 ) -> Vec<(String, Item)> {
@@ -202,6 +225,10 @@ fn applied(
         }
         is_applied
     });
+    if let Some(encode) = encode {
+        transforms.retain(|(name, _)| name != "encode");
+        transforms.push(("encode".to_owned(), encode));
+    }
     transforms
 }
 

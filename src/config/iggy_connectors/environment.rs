@@ -132,6 +132,12 @@ impl<'d> Environment<'d> {
     pub fn absolute_item(&self, item: &Item) -> Item {
         item.place.item(&*self.absolute(item.text().unwrap_or_default()).to_string_lossy())
     }
+
+    /// The content of the file that `item` names.
+    pub fn file_item(&self, item: &Item) -> Item {
+        let path = self.absolute(item.text().unwrap_or_default());
+        item.place.item(Value::File(path.to_string_lossy().into_owned()))
+    }
 }
 
 impl Secrets for Environment<'_> {

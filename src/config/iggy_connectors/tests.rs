@@ -219,6 +219,8 @@ fn what_cannot_be_honoured_refuses_its_source_alone() {
                   upstream_topic = \"b\"\n";
     for (text, expected) in [
         (random("").replace("json", "avro"), "10:1: streams[0].schema: the schema \"avro\""),
+        (random("").replace("json", "flat_buffer"), "\"flat_buffer\" is not available"),
+        (random("").replace("json", "avro") + "avro_schema_json = '{'", "avro_schema_json: malf"),
         (random("[[streams]]\nstream = \"a\""), "streams[1]: several [[streams]]"),
         (random("send_mode = \"Background\""), "11:1: streams[0].send_mode: background sending"),
         (random("[plugin_config.background]"), "plugin_config.background: background sending"),
@@ -471,6 +473,26 @@ fn the_longest_back_off_is_at_least_the_first() {
 }
 
 /// State files have these names, so they must never change.
+#[test]
+fn a_schema_becomes_the_encoding_of_the_declared_payload() {
+    let poll = "connection_string = \"postgres://u:p@db.invalid/d\"\nmode = \"polling\"\n\
+                tables = [\"a\"]\npayload_column = \"c\"\npayload_format = ";
+    let mirror = "connection_string = \"iggy://u:p@up.invalid:1\"\nupstream_stream = \"a\"\n\
+                  upstream_topic = \"b\"";
+    let avro = "\"avro\"\navro_schema_path = \"absent\"\navro_schema_json = '\"int\"'";
+    for (text, schema, expected) in [
+        (plugin("random", ""), "\"proto\"", Some("proto_json")),
+        (plugin("postgres", &format!("{poll}'text'")), "\"proto\"", Some("proto_text")),
+        (plugin("iggy", mirror), "\"proto\"", Some("proto_bytes")),
+        (plugin("postgres", &format!("{poll}'text'")), avro, Some("avro")),
+        (plugin("postgres", &format!("{poll}'bytea'")), avro, None),
+    ] {
+        let all = with(&text.replace("\"json\"", schema)).toml();
+        let transforms = all["sources"]["x"].get("transforms");
+        assert_eq!(transforms.and_then(|it| it["encode"]["format"].as_str()), expected);
+    }
+}
+
 #[test]
 fn names_are_stable() {
     assert_eq!(source_name("orders_2-a"), "orders_2-a");

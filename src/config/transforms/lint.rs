@@ -130,7 +130,9 @@ fn named_fields<'a>(table: &Section<'_>, transform: &'a Transform) -> (&'static 
         | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
             Vec::from_iter(first(path))
         }
-        Transform::Fields(FieldTransform { name: "add_fields", .. }) => Vec::new(),
+        Transform::Fields(FieldTransform { name: "add_fields", .. }) | Transform::Encode(_) => {
+            Vec::new()
+        }
         Transform::Fields(FieldTransform {
             edit: Edit::Object(it) | Edit::Objects(it), ..
         }) => {

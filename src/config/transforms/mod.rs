@@ -5,6 +5,7 @@
 //! of Iggy's connectors, [`json`] turns their TOML values into JSON, and [`path`] reads the paths
 //! of nested fields.
 
+pub(super) mod encode;
 pub(super) mod fields;
 pub(super) mod json;
 pub(super) mod lint;
@@ -14,6 +15,7 @@ pub(super) mod route;
 #[cfg(test)]
 mod tests;
 
+use self::encode::Encoding;
 use self::fields::FieldTransform;
 use self::route::{RouteTransform, Selector};
 use super::reader::Section;
@@ -27,6 +29,7 @@ pub(crate) enum Transform {
     /// Makes a message of each element of the array at this path, which may be empty.
     Split(Vec<String>),
     Fields(FieldTransform),
+    Encode(Encoding),
 }
 
 impl Transform {
@@ -35,6 +38,7 @@ impl Transform {
         match self {
             Transform::Route(_) | Transform::PartitionKey(_) => "route",
             Transform::Split(_) => "split",
+            Transform::Encode(_) => "encode",
             Transform::Fields(fields) => fields.name,
         }
     }
@@ -44,7 +48,7 @@ impl Transform {
         match self {
             Transform::Route(route) => [route.topic.as_ref(), route.key.as_ref()],
             Transform::PartitionKey(key) => [None, Some(key)],
-            Transform::Split(_) | Transform::Fields(_) => [None, None],
+            Transform::Split(_) | Transform::Fields(_) | Transform::Encode(_) => [None, None],
         }
     }
 }
@@ -53,7 +57,7 @@ impl Transform {
 type Read = fn(&Section<'_>) -> Option<Transform>;
 
 /// Every transform with its reader.
-const TRANSFORMS: [(&str, Read); 7] = [
+const TRANSFORMS: [(&str, Read); 8] = [
     ("route", route::read),
     ("split", read_split),
     ("add_fields", fields::read_add),
@@ -61,6 +65,7 @@ const TRANSFORMS: [(&str, Read); 7] = [
     ("delete_fields", fields::read_delete),
     ("filter_fields", fields::read_filter),
     ("unwrap_envelope", fields::read_unwrap),
+    ("encode", encode::read),
 ];
 
 /// The enabled transforms of the source `section` that have no errors, in the order of the file.
@@ -72,7 +77,8 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Transform> {
         .filter_map(|(name, read)| Some((all.table(name)?, name, read)))
         .filter(|(table, ..)| table.boolean_or("enabled", true))
         .collect();
-    tables.sort_by_key(|(table, ..)| table.at());
+    // No transform can read an encoded payload.
+    tables.sort_by_key(|(table, name, _)| (**name == "encode", table.at()));
     let transforms = tables.iter().filter_map(|(table, name, read)| {
         table.refuse_unknown(name);
         read(table)

@@ -171,7 +171,7 @@ pub(super) fn describe(plan: &DeliveryPlan, transform: &Transform, outcome: Outc
         Outcome::Split(count) => format!("the array has {count} element(s), each a message"),
         Outcome::Unreadable(why) => match (transform, why) {
             (Transform::Route(_), _) => format!("{why}: {}", missing()),
-            (Transform::Fields(FieldTransform { refuses: true, .. }), _)
+            (Transform::Fields(FieldTransform { refuses: true, .. }) | Transform::Encode(_), _)
             | (_, ScanError::TooManyElements(_)) => format!("{why}, and is refused"),
             _ => format!("{why}, and stays as it is"),
         },

@@ -5,6 +5,7 @@
 //! transforms write a new payload into buffers that are reused. After a split, the remaining
 //! transforms apply to each element.
 
+mod encode;
 mod fields;
 mod object;
 mod prepared;
@@ -179,7 +180,8 @@ impl Transforms {
 
     /// Whether any of them may change or refuse a payload.
     pub(super) fn edits(&self) -> bool {
-        let edits = |it: &Transform| matches!(it, Transform::Split(_) | Transform::Fields(_));
+        let edits =
+            |it: &Transform| !matches!(it, Transform::Route(_) | Transform::PartitionKey(_));
         self.plan.transforms.iter().any(edits)
     }
 
@@ -228,6 +230,14 @@ impl Transforms {
                         decisions.passed = decisions.passed.or(unreadable(cause));
                     }
                 },
+                Transform::Encode(encoding) => {
+                    let mut out = scratch.take_buffer();
+                    let result = encode::encode(encoding, payload, input.identity.1, &mut out);
+                    observe(result.map_or_else(Outcome::Unreadable, |()| Outcome::Rewritten));
+                    decisions.refused = result.err().and_then(unreadable);
+                    let free = if result.is_ok() { rewritten.replace(out) } else { Some(out) };
+                    scratch.recycle(free.unwrap_or_default());
+                }
             }
             if decisions.refused.is_some() {
                 break;

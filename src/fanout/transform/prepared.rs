@@ -24,7 +24,7 @@ pub(crate) struct Prepared<'r, M> {
     pub route: &'r BoundRoute,
     /// The least size of a payload that was too large to render, and so was not transformed.
     pub too_large: Option<usize>,
-    /// If they refuse the message, its payload is only its [`Message::key`].
+    /// If an edit refuses the message, its payload is only its [`Message::key`].
     pub decisions: Decisions<'r>,
     /// The route that the source gave.
     bound: &'r BoundRoute,
@@ -168,7 +168,8 @@ impl<'r, M: Message> Prepared<'r, M> {
     #[inline]
     fn finish(&mut self, untransformed: &'r BoundRoute, scratch: &mut Scratch) {
         self.route = self.decisions.route.unwrap_or(untransformed);
-        if self.decisions.refused.is_some() {
+        // Every edit precedes an encoding.
+        if self.decisions.refused.is_some_and(|it| it.transform != "encode") {
             // No topic may get a field that was to be removed, not even that of the dead letters.
             scratch.recycle(self.payload.replace(self.message.row.key()).unwrap_or_default());
         }

@@ -10,6 +10,7 @@ use std::ops::Range;
 use jiter::{Jiter, JiterError, JiterErrorType, JsonErrorType, Peek};
 use serde::de::IgnoredAny;
 
+use super::encode::Misfit;
 use crate::config::JsonType;
 
 /// The deepest nesting of a field's value under [`Nesting::Limited`]. The limit is jiter's.
@@ -26,6 +27,12 @@ pub(crate) enum ScanError {
     Malformed(usize),
     #[error("the payload has a value that is nested more than {MAX_DEPTH} levels deep")]
     TooDeep,
+    #[error("the payload has text that is not Unicode")]
+    NotText,
+    #[error("{0} does not fit the Avro schema")]
+    Misfit(Misfit),
+    #[error("its Avro datum is too large to send")]
+    TooLong,
     #[error("the payload is {0}, not a JSON object")]
     NoObject(&'static str),
     #[error("a key along a path is not Unicode text")]

@@ -1,0 +1,213 @@
+//! Encodes a payload as Iggy's connectors runtime does for the schemas `avro` and `proto`.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use prost::encoding::encode_varint;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::scan::ScanError;
+use crate::config::{AvroType, Encoding};
+use crate::iggy_wire::frame::MAX_REQUEST;
+
+const STRING_VALUE: &str = "type.googleapis.com/google.protobuf.StringValue";
+const BYTES_VALUE: &str = "type.googleapis.com/google.protobuf.BytesValue";
+/// The keys of the fields `type_url` and `value` of `google.protobuf.Any`.
+const ANY_KEYS: [u8; 2] = [0x0a, 0x12];
+
+/// The innermost field whose value does not fit its Avro type: the start of its name, followed by
+/// zeros. It is empty for the payload itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Misfit([u8; 23]);
+
+impl Misfit {
+    fn within(mut self, field: &str) -> Misfit {
+        if self == Misfit::default() {
+            self.0.iter_mut().zip(field.bytes()).for_each(|(place, byte)| *place = byte);
+        }
+        self
+    }
+}
+
+impl fmt::Display for Misfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match String::from_utf8_lossy(&self.0).trim_end_matches('\0') {
+            "" => f.write_str("the payload"),
+            name => write!(f, "the field {name:?}"),
+        }
+    }
+}
+
+/// Writes the encoded payload into the empty `out`.
+pub(crate) fn encode(
+    encoding: &Encoding,
+    payload: &[u8],
+    origin_us: u64,
+    out: &mut Vec<u8>,
+) -> Result<(), ScanError> {
+    let text = || str::from_utf8(payload).map_err(|_| ScanError::NotText);
+    let json = || {
+        let parsed = serde_json::from_str::<&RawValue>(text()?);
+        parsed.map(RawValue::get).map_err(|error| ScanError::Malformed(offset(payload, &error)))
+    };
+    match encoding {
+        Encoding::Avro(root) => {
+            avro(root, json()?, out).map_err(ScanError::Misfit)?;
+            if out.len() > MAX_REQUEST {
+                return Err(ScanError::TooLong);
+            }
+            // Iggy stores no empty payload.
+            if out.is_empty() {
+                return Err(ScanError::Misfit(Misfit::default()));
+            }
+        }
+        Encoding::ProtoJson => any(STRING_VALUE, compact(json()?)?.as_bytes(), out),
+        Encoding::ProtoText => {
+            let (text, millis) = (serde_json::Value::from(text()?), origin_us / 1000);
+            let value = format!(r#"{{"text":{text},"timestamp":{millis},"encoding":"utf-8"}}"#);
+            any(STRING_VALUE, value.as_bytes(), out);
+        }
+        Encoding::ProtoBytes => any(BYTES_VALUE, payload, out),
+    }
+    Ok(())
+}
+
+fn offset(json: &[u8], error: &serde_json::Error) -> usize {
+    let lines = json.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
+    lines.map(<[u8]>::len).sum::<usize>() + error.column().saturating_sub(1)
+}
+
+/// As in Iggy, `value` is bare, and not the message that `type_url` names.
+fn any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
+    for (key, bytes) in ANY_KEYS.into_iter().zip([type_url.as_bytes(), value]) {
+        if !bytes.is_empty() {
+            out.push(key);
+            encode_varint(bytes.len() as u64, out);
+            out.extend_from_slice(bytes);
+        }
+    }
+}
+
+/// Well-formed JSON as Iggy writes it again: no white space, the fewest escapes, and the shortest
+/// digits of each float. A number that Iggy cannot read stays as it is.
+fn compact(json: &str) -> Result<String, ScanError> {
+    let (mut out, mut rest) = (String::with_capacity(json.len()), json);
+    while let Some(first) = rest.bytes().next() {
+        let mut len = 1;
+        match first {
+            b'"' => {
+                let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
+                let text = strings.next().and_then(Result::ok).ok_or(ScanError::NotText)?;
+                out.push_str(&serde_json::Value::from(text).to_string());
+                len = strings.byte_offset();
+            }
+            b'-' | b'0'..=b'9' => {
+                len = rest.bytes().take_while(|it| b"0123456789+-.eE".contains(it)).count();
+                let number = &rest[..len];
+                let float = number.parse::<f64>().ok().filter(|it| it.is_finite());
+                match float.filter(|_| number.contains(['.', 'e', 'E'])) {
+                    Some(float) => out.push_str(ryu::Buffer::new().format_finite(float)),
+                    None => out.push_str(unsigned_zero(number)),
+                }
+            }
+            _ if first.is_ascii_whitespace() => {}
+            _ => out.push(first.into()),
+        }
+        rest = &rest[len..];
+    }
+    Ok(out)
+}
+
+/// Iggy reads `-0` as an integer.
+fn unsigned_zero(number: &str) -> &str {
+    if number == "-0" { "0" } else { number }
+}
+
+/// Appends the Avro datum of one well-formed JSON value.
+fn avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), Misfit> {
+    let float = || fitting(unsigned_zero(json).parse::<f64>().ok().filter(|it| it.is_finite()));
+    match kind {
+        AvroType::Null => parse::<()>(json)?,
+        AvroType::Boolean => out.push(parse::<bool>(json)?.into()),
+        AvroType::Int => long(fitting(json.parse::<i32>().ok())?.into(), out),
+        AvroType::Long => long(fitting(json.parse().ok())?, out),
+        AvroType::Float => out.extend((float()? as f32).to_le_bytes()),
+        AvroType::Double => out.extend(float()?.to_le_bytes()),
+        AvroType::Bytes if json.starts_with('[') => bytes(&parse::<Vec<u8>>(json)?, out),
+        AvroType::Bytes | AvroType::String => bytes(parse::<String>(json)?.as_bytes(), out),
+        AvroType::Enum(symbols) => {
+            let symbol: String = parse(json)?;
+            long(fitting(symbols.iter().position(|it| *it == symbol))? as i64, out);
+        }
+        AvroType::Array(kind) => {
+            let items: Vec<&RawValue> = parse(json)?;
+            block(items.iter(), out, |item, out| avro(kind, item.get(), out))?;
+        }
+        AvroType::Map(kind) => block(members(json)?.iter(), out, |(key, value), out| {
+            bytes(key.as_bytes(), out);
+            avro(kind, value.get(), out)
+        })?,
+        AvroType::Record(fields) => {
+            let members = members(json)?;
+            for (name, kind) in fields {
+                let value = members.get(name).map_or("null", |it| it.get());
+                avro(kind, value, out).map_err(|misfit| misfit.within(name))?;
+            }
+        }
+        AvroType::Union(branches) => {
+            let (start, mut innermost) = (out.len(), Misfit::default());
+            for (index, kind) in (0..).zip(branches) {
+                long(index, out);
+                match avro(kind, json, out) {
+                    Ok(()) => return Ok(()),
+                    Err(misfit) if innermost == Misfit::default() => innermost = misfit,
+                    Err(_) => {}
+                }
+                out.truncate(start);
+            }
+            return Err(innermost);
+        }
+        AvroType::Opaque => return Err(Misfit::default()),
+    }
+    Ok(())
+}
+
+fn fitting<T>(value: Option<T>) -> Result<T, Misfit> {
+    value.ok_or_else(Misfit::default)
+}
+
+fn parse<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, Misfit> {
+    fitting(serde_json::from_str(json).ok())
+}
+
+fn members(json: &str) -> Result<BTreeMap<String, &RawValue>, Misfit> {
+    parse(json)
+}
+
+/// One block with all items, and the empty one that ends an array or a map. Absent fields can make
+/// the datum far longer than the JSON, so nothing is added to one that is too long to send.
+fn block<T>(
+    mut items: impl ExactSizeIterator<Item = T>,
+    out: &mut Vec<u8>,
+    mut write: impl FnMut(T, &mut Vec<u8>) -> Result<(), Misfit>,
+) -> Result<(), Misfit> {
+    if items.len() > 0 {
+        long(items.len() as i64, out);
+    }
+    items.try_for_each(|item| if out.len() > MAX_REQUEST { Ok(()) } else { write(item, out) })?;
+    long(0, out);
+    Ok(())
+}
+
+fn long(value: i64, out: &mut Vec<u8>) {
+    encode_varint(((value << 1) ^ (value >> 63)) as u64, out);
+}
+
+fn bytes(value: &[u8], out: &mut Vec<u8>) {
+    long(value.len() as i64, out);
+    out.extend_from_slice(value);
+}

@@ -1,0 +1,104 @@
+//! The encoders, against bytes from Iggy's runtime.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::*;
+use crate::config::parse_avro_schema;
+
+/// When the runtime has encoded the text in the table.
+const ORIGIN_US: u64 = 1_798_520_953_304_000;
+const POINT: &str = r#"{"type":"record","name":"p","fields":[{"name":"x","type":"int"}]}"#;
+
+fn avro_of(schema: &str) -> Encoding {
+    Encoding::Avro(parse_avro_schema(schema.as_bytes()).unwrap())
+}
+
+/// The bytes in hexadecimal.
+fn encoded(encoding: &Encoding, payload: &[u8]) -> Result<String, String> {
+    let mut out = Vec::new();
+    encode(encoding, payload, ORIGIN_US, &mut out).map_err(|error| error.to_string())?;
+    Ok(out.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+#[test]
+fn the_bytes_and_the_refusals_are_those_of_iggys_runtime() {
+    let table = include_str!("../../../../tests/data/iggy_encodings.tsv");
+    for line in table.lines().filter(|line| !line.starts_with('#')) {
+        let [format, schema, payload, bytes] = Vec::from_iter(line.split('\t'))[..] else {
+            panic!("{line}");
+        };
+        let encoding = match format {
+            "avro" => avro_of(schema),
+            "proto_json" => Encoding::ProtoJson,
+            "proto_text" => Encoding::ProtoText,
+            _ => Encoding::ProtoBytes,
+        };
+        let payload: String = serde_json::from_str(payload).unwrap();
+        assert_eq!(
+            encoded(&encoding, payload.as_bytes()).as_deref().unwrap_or("-"),
+            bytes,
+            "{line}"
+        );
+    }
+}
+
+/// The runtime panics on the first, rejects the second, and sends a NUL for the third.
+#[test]
+fn names_and_early_times_are_encoded_and_half_a_character_is_not() {
+    let twice = format!(
+        r#"{{"type":"record","name":"r","namespace":"n",
+        "fields":[{{"name":"a","type":{POINT}}},{{"name":"b","type":["null","n.p"]}}]}}"#
+    );
+    let twice = avro_of(&twice);
+    assert_eq!(encoded(&twice, br#"{"a":{"x":1},"b":{"x":2}}"#).unwrap(), "020204");
+    let time = avro_of(r#"{"type":"long","logicalType":"timestamp-millis"}"#);
+    assert_eq!(encoded(&time, b"5").unwrap(), "0a");
+    assert!(encoded(&Encoding::ProtoJson, br#""\ud83d""#).unwrap_err().contains("not Unicode"));
+    for (payload, cause) in [
+        (r#"{"a":{"x":1},"b":{"x":"2"}}"#, "the field \"x\" does not fit"),
+        ("{}", "the field \"a\" does not fit"),
+        ("[]", "the payload does not fit"),
+        ("{\n?", "not JSON (at byte 2)"),
+    ] {
+        let error = encoded(&twice, payload.as_bytes()).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn an_unusable_schema_is_named() {
+    let deep = format!("{}\"int\"{}", "[".repeat(65), "]".repeat(65));
+    for (schema, cause) in [
+        ("{", "malformed JSON"),
+        (r#"{"type":"record","name":"p"}"#, "without fields"),
+        (POINT.replace("\"int\"", "[\"null\",\"p\"]").as_str(), "recursive type \"p\""),
+        (deep.as_str(), "more than 64 levels"),
+    ] {
+        let error = parse_avro_schema(schema.as_bytes()).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn compact_json_has_the_same_value(
+        items in r#"( ?(-?[1-9](\.[05]0?)?(E1)?|"(\\"|\\u00e9|é| |1\.0){0,3}"|true|\{ \}),){0,4}"#,
+    ) {
+        let json = format!("[{items}null]");
+        let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
+        prop_assert_eq!(value(&compact(&json).unwrap()), value(&json));
+    }
+
+    #[test]
+    fn a_damaged_schema_is_refused_or_still_refuses_text(at in 0..POINT.len(), byte in 32..127_u8) {
+        let mut schema = POINT.as_bytes().to_vec();
+        schema[at] = byte;
+        if let Ok(root) = parse_avro_schema(&schema) {
+            let outcome = encoded(&Encoding::Avro(root), br#"{"x":"1"}"#);
+            prop_assert!(outcome.is_err());
+        }
+    }
+}
