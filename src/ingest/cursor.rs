@@ -208,14 +208,17 @@ impl<K: Clone + PartialEq> Cursor<K> {
 
     /// The last entry of this row.
     pub fn sent(&self, id: u64) -> Option<&Entry> {
-        self.journal.range((id, 0)..=(id, u64::MAX)).next_back().map(|(_, entry)| entry)
+        self.last(id).map(|(_, entry)| entry)
+    }
+
+    fn last(&self, id: u64) -> Option<(&(u64, u64), &Entry)> {
+        self.journal.range((id, 0)..=(id, u64::MAX)).next_back()
     }
 
     /// This row is passed, though others of its value are not. An entry with a later value stays.
     pub fn forget_row(&mut self, row: &Entry) {
-        let last = self.journal.range((row.id, 0)..=(row.id, u64::MAX)).next_back();
-        if let Some((key, _)) = last.filter(|(_, entry)| entry.value <= row.value) {
-            self.replaced.push_back((self.read.entries, *key));
+        if let Some((&key, _)) = self.last(row.id).filter(|(_, entry)| entry.value <= row.value) {
+            self.replaced.push_back((self.read.entries, key));
             self.read.entries += 1;
         }
     }
@@ -223,8 +226,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     /// Records a row that was sent from beyond the settled key. It replaces an earlier version.
     pub fn record(&mut self, entry: Entry) {
         let (id, number) = (entry.id, self.read.entries);
-        let earlier = self.journal.range((id, 0)..=(id, u64::MAX)).next_back();
-        self.replaced.extend(earlier.map(|(key, _)| (number, *key)));
+        self.replaced.extend(self.last(id).map(|(key, _)| (number, *key)));
         self.journal.insert((id, number), entry);
         self.read.entries += 1;
     }

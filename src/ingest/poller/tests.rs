@@ -264,6 +264,9 @@ fn an_aggregate_is_read_once_after_its_bin_has_ended() {
     let mut reader = Reader::new(&keys);
     assert_eq!(reader.reread(lines(&[(0, "1"), (10, "1")])), 2);
     assert_eq!(reader.reread(lines(&[(10, "2"), (20, "1")])), 1);
+    // A window function gets the last row again.
+    let query = reader.request()["q"].to_string();
+    assert!(query.contains("time > '1970-01-01T00:00:19.999999999Z'"), "{query}");
     let means = flux("range(start: $cursor) |> aggregateWindow(every: 1m, fn: mean)");
     assert_eq!(plan(&means).look_back, None);
     assert!(plan(&format!("{means}look_back = '1s'")).look_back.is_some());

@@ -7,6 +7,7 @@ use super::key::Key;
 use super::progress::Progress;
 use super::scan::Scan;
 use super::sql::{self, Statement};
+use super::watermark::Watermark;
 use crate::config::{PollPlan, TableName};
 use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx};
@@ -18,7 +19,7 @@ use crate::time::{Millis, Now};
 
 /// How long status shows that rows were missed.
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
-/// With two look-backs, the time after which a crowded journal should have had room.
+/// The time after which a crowded journal should have had room, if no value is about to settle.
 const CROWDED_FOR: Duration = Duration::from_secs(5);
 
 /// The counts of one table.
@@ -34,21 +35,25 @@ pub(super) struct Audit {
 }
 
 impl Audit {
-    /// The count that is due. A journal that stays full may hold rows that were deleted and that
-    /// the cursor never passes, so then the rows beyond the cursor are counted.
+    /// The count that is due. A journal that stays full may hold rows that were deleted or updated
+    /// and that the cursor never passes, so then the rows beyond the cursor are counted.
     pub fn poll_count(
         &mut self,
         now: Now,
         (plan, layout): (&PollPlan, &Layout),
-        progress: &mut Progress,
+        (progress, watermark): (&mut Progress, &Watermark),
         journal_limit: usize,
     ) -> Option<Statement> {
         let used = progress.journal_len();
         self.crowded_since =
             self.crowded_since.or(Some(now.mono)).filter(|_| used > journal_limit / 2);
         let patience = layout.rule.look_back.saturating_mul(2).saturating_add(CROWDED_FOR);
-        let is_stuck =
-            |since: &mut Millis| used >= journal_limit && now.mono.since(*since) > patience;
+        let is_stuck = |since: &mut Millis| {
+            let settling_since = watermark.changed_at().map(|at| at.min(*since));
+            used >= journal_limit
+                && now.mono.since(*since) > CROWDED_FOR
+                && settling_since.is_none_or(|at| now.mono.since(at) > patience)
+        };
         self.is_beyond =
             progress.cursor.is_acked() && self.crowded_since.take_if(is_stuck).is_some();
         let bounds = if self.is_beyond {

@@ -166,8 +166,12 @@ impl Progress {
     pub fn go_back(&mut self, value: Option<i64>) {
         let value = value.min(self.cursor.acked().0.and_then(Key::number));
         let start = self.history.start().and_then(Key::number);
-        let floor = value.filter(|_| value > start).map(|it| Key::imported(&it.to_string()));
-        self.cursor = Cursor::restore(SavedCursor::new(floor, Vec::new()));
+        self.set_floor(value.filter(|_| value > start).map(|it| it.to_string()).as_deref());
+    }
+
+    /// Empties the journal, and puts the floor at this tracking value, whose rows may be unsent.
+    pub fn set_floor(&mut self, value: Option<&str>) {
+        self.cursor = Cursor::restore(SavedCursor::new(value.map(Key::imported), Vec::new()));
         self.saving = self.acked();
         self.handle_saved();
     }

@@ -7,8 +7,7 @@ use super::origin::Change;
 use super::probe::Probe;
 use super::progress::Progress;
 use super::scan::Scan;
-use super::tracking::Scale;
-use crate::ingest::cursor::{Cursor, SavedCursor};
+use super::tracking::{Rule, Scale};
 use crate::time::{Timestamp, UnixMicros};
 
 const DAY_MICROS: i64 = 24 * 3600 * 1_000_000;
@@ -29,24 +28,11 @@ pub(super) fn by_definition(
     layout: &Layout,
     UnixMicros(now): UnixMicros,
 ) -> Option<&'static str> {
-    // The floor of a checkpoint of version 1 can lie within a day that has not ended.
-    let has_days = layout.rule.scale == Scale::Date && !progress.origin.is_defined();
-    let is_open = |key: &&Key| {
-        layout.rule.rank(key.wire()) > Some(now.cast_signed() - DAY_MICROS - ZONE_MICROS)
-    };
-    let floor = progress.cursor.settled().filter(|_| has_days).filter(is_open);
-    if let Some(day) = floor.and_then(|key| key.texts().into_iter().next()) {
-        progress.cursor = Cursor::restore(SavedCursor::new(Some(Key::imported(&day)), Vec::new()));
-    }
-    // Version 1 ran views and custom queries in UTC, so their local times may have moved back.
-    let is_shifted = !progress.origin.is_defined()
-        && matches!(layout.rule.scale, Scale::Local | Scale::Date)
-        && layout.runs_users_sql()
-        && layout.tracking().is("has_own_zone");
-    let floor = progress.cursor.settled().filter(|_| is_shifted);
-    if let Some(micros) = floor.and_then(|key| layout.rule.rank(key.wire())) {
-        let floor = Key::imported(&in_earliest_zone(micros));
-        progress.cursor = Cursor::restore(SavedCursor::new(Some(floor), Vec::new()));
+    if let Some(floor) = progress.cursor.settled().filter(|_| !progress.origin.is_defined()) {
+        let is_shifted = layout.runs_users_sql() && layout.tracking().is("has_own_zone");
+        if let Some(value) = convert_floor(&layout.rule, floor, is_shifted, now.cast_signed()) {
+            progress.set_floor(Some(&value));
+        }
     }
     let change = progress.origin.define(&layout.key);
     let (old, new) = (&progress.identity, &layout.identity);
@@ -67,6 +53,18 @@ pub(super) fn by_definition(
         let is_harmless = change == Change::Harmless || new.is_destructive();
         (!is_harmless)
             .then_some("a column of its key was replaced, or got another type or collation")
+    }
+}
+
+/// The value to which a floor of version 1 must go back, if rows can still appear below it. That
+/// version passed days that had not ended, and ran views and custom queries in UTC. `is_shifted`:
+/// they now run in another zone.
+fn convert_floor(rule: &Rule, floor: &Key, is_shifted: bool, now: i64) -> Option<String> {
+    let micros = rule.rank(floor.wire())?;
+    match rule.scale {
+        Scale::Local | Scale::Date if is_shifted => Some(in_earliest_zone(micros)),
+        Scale::Date if micros > now - DAY_MICROS - ZONE_MICROS => floor.texts().into_iter().next(),
+        _ => None,
     }
 }
 
@@ -125,8 +123,22 @@ fn in_earliest_zone(micros: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn a_floor_that_was_saved_in_utc_goes_back_past_every_zone() {
-        assert_eq!(super::in_earliest_zone(super::DAY_MICROS + 1), "1970-01-01 09:00:00");
+    fn a_floor_of_version_1_goes_back_past_an_open_day_and_past_every_zone() {
+        for (scale, floor, is_shifted, converted) in [
+            (Scale::Date, "1970-01-10", false, Some("1970-01-10")),
+            (Scale::Date, "1970-01-08", false, None),
+            (Scale::Date, "1970-01-02", true, Some("1970-01-01 09:00:00")),
+            (Scale::Local, "1970-01-02 00:00:00.5", true, Some("1970-01-01 09:00:00")),
+            (Scale::Local, "1970-01-10 00:00:00", false, None),
+            (Scale::Instant, "1970-01-10 00:00:00+00", true, None),
+        ] {
+            let mut rule = Rule::default();
+            rule.scale = scale;
+            let got = convert_floor(&rule, &Key::of([floor, "7"]), is_shifted, 10 * DAY_MICROS);
+            assert_eq!(got.as_deref(), converted, "{floor}");
+        }
     }
 }

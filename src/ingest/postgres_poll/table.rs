@@ -183,9 +183,8 @@ impl Table {
         if is_destructive && journal_len > 0 {
             return None;
         }
-        if let Some(count) =
-            self.audit.poll_count(now, (plan, layout), &mut self.progress, journal_limit)
-        {
+        let position = (&mut self.progress, &self.watermark);
+        if let Some(count) = self.audit.poll_count(now, (plan, layout), position, journal_limit) {
             return Some(Request::Count(sql::encode(layout, &[count])));
         }
         self.unacked.begin_pass();
@@ -436,7 +435,9 @@ impl Table {
             (id, false, None)
         } else {
             let rule = &layout.rule;
+            // A row that is passed is forgotten before the others of its value.
             let value = rule.rank(key).unwrap_or_else(|| self.scan.unranked());
+            let value = value.saturating_sub(page.moves_floor.into());
             let version = page
                 .version
                 .unwrap_or_else(|| rule.version(wire, layout.key.len(), layout.hidden_columns()));
@@ -499,7 +500,7 @@ impl Table {
             if self.plan.custom_query.is_none() {
                 *self.progress.cursor.pass(0) = Some(key);
             }
-            self.progress.cursor.forget(value);
+            self.progress.cursor.forget(value.saturating_sub(1));
         }
         self.end_pass_if_done(cx.now.mono);
     }

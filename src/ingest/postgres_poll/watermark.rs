@@ -29,6 +29,11 @@ impl Watermark {
         self.aged.as_ref()
     }
 
+    /// When the newest value that can settle was first seen.
+    pub fn changed_at(&self) -> Option<Millis> {
+        self.newest.as_ref().map(|(_, at)| *at)
+    }
+
     /// Time passes with new rows, or on a standby with the commits that it replays. For a journal
     /// that `is_full` it passes without them, unless a standby knows that it is behind.
     pub fn handle_probe(&mut self, now: Millis, probe: &Probe, is_full: bool) {

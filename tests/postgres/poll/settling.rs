@@ -155,6 +155,38 @@ fn a_journal_that_is_full_of_rows_ahead_is_reported_and_freed_when_they_are_dele
 }
 
 #[test]
+fn updates_of_a_small_table_do_not_wait_for_the_look_back() {
+    let keys = format!("{BY_AT}look_back = \"1h\"");
+    let stage = crowded("id int primary key, at timestamp default now()", &keys);
+    stage.pg.sql("insert into orders select generate_series(1, 100)");
+    let mut daemon = stage.start();
+    // The fourth version of the rows fills the journal.
+    for version in 1..=4 {
+        stage.wait_for(&mut daemon, "orders", 100 * version);
+        stage.pg.sql("update orders set at = now()");
+    }
+    stage.wait_for(&mut daemon, "orders", 428);
+}
+
+#[test]
+fn a_late_row_with_the_value_of_the_cursor_is_sent_once() {
+    let stage = stage(&table("timestamptz default now()"), BY_AT);
+    let mut late = stage.pg.session("postgres");
+    late.sql("begin; select 1");
+    stage.pg.sql("insert into orders (at) values ('2020-01-01')");
+    let mut daemon = stage.start();
+    expect(&stage, &mut daemon, [1]);
+    stage.pg.sql("insert into orders default values");
+    expect(&stage, &mut daemon, [1, 2]);
+    polls(&stage, 6);
+    stage.pg.sql("insert into orders (at) select at from orders where id = 2");
+    expect(&stage, &mut daemon, 1..=3);
+    late.sql("commit");
+    shows(&stage, &daemon, ", 3)");
+    expect_all(&stage, &mut daemon, 1..=3);
+}
+
+#[test]
 fn rows_that_bring_their_own_ids_are_loaded_and_the_sequence_is_still_followed() {
     let stage = crowded("id serial primary key", "");
     stage.pg.sql("insert into orders select generate_series(5001, 7000)");
