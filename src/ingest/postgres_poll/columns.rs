@@ -3,7 +3,6 @@
 use std::slice;
 
 use super::catalog::Layout;
-use super::progress::{Identity, Progress};
 use crate::config::{ColumnRules, PollPlan, TableName};
 use crate::ingest::postgres_cdc::columns::names::{self, Described};
 use crate::ingest::postgres_cdc::setup::Finding;
@@ -20,19 +19,25 @@ pub(super) fn excluded(layout: &Layout) -> Vec<(u32, String)> {
     hidden.filter_map(|it| Some((it.number("attnum")?, it.name().to_owned()))).collect()
 }
 
-/// Refuses a table in which a column is sent that the lists exclude under its earlier name.
-pub(super) fn renamed(before: &Progress, now: &Layout) -> Option<Finding> {
-    let table = |it: &Identity| (it.system_id, it.database, it.oid);
-    let hidden = before.excluded.iter().filter(|(_, name)| !now.filter.sends(name));
-    let hidden = hidden.filter(|_| table(&before.identity) == table(&now.identity));
+/// Refuses a table in which a column is sent that the lists exclude under its earlier name, or
+/// under that of the table.
+pub(super) fn renamed(
+    rules: &ColumnRules,
+    (former_name, excluded): (&TableName, &[(u32, String)]),
+    now: &Layout,
+) -> Option<Finding> {
+    let has_own_list = rules.lists.iter().any(|list| list.is_for(&now.table));
+    let former = rules.filter(slice::from_ref(if has_own_list { &now.table } else { former_name }));
+    let hidden = excluded.iter().filter(|(_, name)| !now.filter.sends(name) || !former.sends(name));
     let mut pairs = hidden.filter_map(|(number, old)| {
         Some((old, now.columns.iter().find(|it| it.number("attnum") == Some(*number))?))
     });
     let (old, new) = pairs.find(|(_, new)| now.filter.sends(new.name()))?;
     let (new, table) = (new.name(), &now.table);
-    let found = format!("the excluded column {old:?} of {table} was renamed to {new:?}");
-    let fix = "write the new name in [sources.<source>], and <reload>";
-    Some(names::refusal(found, "a name that is excluded", fix))
+    let found =
+        format!("the excluded column {old:?} of {former_name} was renamed to {new:?} of {table}");
+    let fix = format!("exclude {new:?} of {table} too in [sources.<source>], and <reload>");
+    Some(names::refusal(found, "a name that is excluded", &fix))
 }
 
 /// What is wrong with the names in the rules. `tables`: those whose columns are known. With `only`,

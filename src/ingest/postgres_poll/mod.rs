@@ -248,7 +248,9 @@ impl PostgresPoll {
                 self.tables[n].handle_finding(cx, &finding);
             }
             (Some(Purpose::Count(n)), answer) => self.tables[n].handle_count(cx, answer),
-            (Some(Purpose::Describe(n)), Ok(rows)) => self.tables[n].handle_description(cx, &rows),
+            (Some(Purpose::Describe(n)), Ok(rows)) => {
+                self.tables[n].handle_description(cx, &rows, &mut self.unlisted);
+            }
             (Some(Purpose::Prepare(n)), Ok(rows)) => self.tables[n].handle_prepared(cx, &rows),
             (Some(Purpose::Probe(n)), Ok(rows)) => {
                 self.tables[n].handle_probe(cx, &rows);

@@ -34,6 +34,10 @@ pub(super) struct Identity {
 }
 
 impl Identity {
+    pub fn is_same_table(&self, other: &Identity) -> bool {
+        (self.system_id, self.database, self.oid) == (other.system_id, other.database, other.oid)
+    }
+
     pub fn is_destructive(&self) -> bool {
         self.delete_after_read || self.processed_column.is_some()
     }

@@ -34,13 +34,22 @@ pub(super) fn by_definition(
             progress.set_floor(Some(&value));
         }
     }
+    let knows_key = progress.origin.is_defined();
     let change = progress.origin.define(&layout.key);
+    let names = &layout.identity.key_columns;
+    if knows_key && change == Change::Harmless && names.len() == progress.identity.key_columns.len()
+    {
+        // They are the same columns, whatever their names are now.
+        progress.identity.key_columns.clone_from(names);
+    }
     let (old, new) = (&progress.identity, &layout.identity);
     if old.oid == 0 {
         progress.adopt(new.clone());
         return None;
     }
-    if old.key_columns.first() != new.key_columns.first() || change == Change::Kind {
+    // `now` must not get a later value in another column of times.
+    let is_time = layout.rule.is_time() && knows_key;
+    if old.key_columns.first() != new.key_columns.first() && !is_time || change == Change::Kind {
         progress.history.forget_start();
     }
     if (old.system_id, old.database) != (new.system_id, new.database) {

@@ -234,12 +234,18 @@ impl Table {
         self.layout.as_ref().map_or(&self.name, |layout| &layout.table)
     }
 
-    pub fn handle_description(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
+    /// A renamed table takes the position that it has among the `unlisted` ones.
+    pub fn handle_description(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        answer: &[Rows],
+        unlisted: &mut Vec<SavedTable>,
+    ) {
         let layout = match Layout::new(&self.plan, &self.name, answer) {
             Ok(layout) => layout,
             Err(refusal) => return self.handle_finding(cx, &refusal),
         };
-        if let Some(refusal) = columns::renamed(&self.progress, &layout) {
+        if let Err(refusal) = self.follow_renames(&layout, unlisted) {
             return self.handle_finding(cx, &refusal);
         }
         let excluded = columns::excluded(&layout);
@@ -270,6 +276,27 @@ impl Table {
         }
         (self.findings, self.layout, self.encoder) = (findings, Some(layout), None);
         (self.is_described, self.is_prepared) = (true, is_plain && !needs_start);
+    }
+
+    fn follow_renames(
+        &mut self,
+        layout: &Layout,
+        unlisted: &mut Vec<SavedTable>,
+    ) -> Result<(), Finding> {
+        let check = |name: &TableName, excluded: &[(u32, String)]| {
+            columns::renamed(&self.plan.columns, (name, excluded), layout).map_or(Ok(()), Err)
+        };
+        if self.progress.identity.is_same_table(&layout.identity) {
+            return check(&layout.table, &self.progress.excluded);
+        }
+        let index = unlisted.iter().position(|it| it.identity.is_same_table(&layout.identity));
+        let Some(index) = index else { return Ok(()) };
+        let name = TableName::parse(&unlisted[index].name).unwrap_or_else(|_| self.name.clone());
+        check(&name, &unlisted[index].excluded)?;
+        if self.progress.identity.oid == 0 {
+            self.progress = Progress::restore(unlisted.remove(index));
+        }
+        Ok(())
     }
 
     /// Forgets the position. The rows that follow get new ids.

@@ -134,3 +134,28 @@ fn polling_notices_a_rename_while_it_was_stopped() {
     shows(&stage, &daemon, "was renamed to");
     assert_no_secret(&stage, &daemon, &stage.got("all"));
 }
+
+#[test]
+fn polling_follows_a_table_to_another_name_with_its_position_and_its_exclusions() {
+    let sql = format!(
+        "{USERS}; create table others (like users including all); create schema hr; \
+         insert into users values (1, '{SECRET}', 'a')"
+    );
+    let lists = "exclude_columns = { 'public.*' = ['ssn'] }";
+    let keys = format!("tables = ['users', 'others']\n{BOUND}{lists}");
+    let mut stage = stage("postgres_poll", &sql, &keys);
+    let daemon = start(&stage);
+    row(&stage, "public.users", 1);
+    daemon.stop();
+    stage.pg.sql(&format!(
+        "alter table users set schema hr; insert into hr.users values (2, '{SECRET}', 'b')"
+    ));
+    stage.source = stage.source.replace("'users'", "'hr.users'");
+    let daemon = start(&stage);
+    shows(&stage, &daemon, "was renamed to");
+    daemon.stop();
+    stage.source = stage.source.replace(" }", ", 'hr.users' = ['ssn'] }");
+    let daemon = start(&stage);
+    row(&stage, "hr.users", 2);
+    assert_no_secret(&stage, &daemon, &stage.got("all"));
+}

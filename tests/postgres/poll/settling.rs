@@ -84,6 +84,26 @@ fn another_order_of_the_tracking_column_starts_over() {
 }
 
 #[test]
+fn an_initial_offset_of_now_keeps_its_value_under_another_name_or_column() {
+    let columns = table("timestamptz default now(), other timestamptz default now()");
+    let mut stage = stage(&columns, &format!("{BY_AT}initial_offset = \"now\""));
+    insert(&stage, 1);
+    let mut daemon = stage.start();
+    polls(&stage, 6);
+    insert(&stage, 1);
+    expect(&stage, &mut daemon, [2]);
+    stage.pg.sql("alter table orders rename at to renamed");
+    for (old, new, all) in [("at", "renamed", &[2, 3][..]), ("renamed", "other", &[2, 3, 2, 3, 4])]
+    {
+        daemon.stop();
+        insert(&stage, 1);
+        stage.source = stage.source.replace(&format!("\"{old}\""), &format!("\"{new}\""));
+        daemon = stage.start();
+        expect(&stage, &mut daemon, all.iter().copied());
+    }
+}
+
+#[test]
 fn a_row_within_the_look_back_arrives_and_an_older_one_is_reported() {
     let stage = stage(&table("timestamptz"), &format!("{BY_AT}look_back = \"10m\""));
     let write = |age: &str| {

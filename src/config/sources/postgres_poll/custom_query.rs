@@ -2,7 +2,8 @@
 //!
 //! The source runs the query as a subquery, and orders and limits its rows itself. Two forms would
 //! lose rows there, and are rewritten: `> $offset` becomes `>=`, which keeps the rows that tie with
-//! the last one read, and a final `LIMIT $limit` is removed.
+//! the last one read, and a final `LIMIT $limit` is removed, like the limit of a subquery that has
+//! the `$offset`.
 
 use crate::config::TableName;
 use crate::config::reader::{Words, short, words};
@@ -25,7 +26,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Token>, Words> {
         let expected = format!("at most {MAX_BYTES} bytes without NUL");
         return Err(words(format!("{} bytes", text.len()), expected, "move the query to a view"));
     }
-    let lexemes = lexemes(text)?;
+    let lexemes = without_inner_limits(lexemes(text)?)?;
     let (mut tokens, mut sql, mut depth) = (Vec::new(), String::new(), 0_i32);
     for lexeme in without_tail(&lexemes) {
         depth += i32::from(*lexeme == "(") - i32::from(*lexeme == ")");
@@ -119,6 +120,35 @@ fn without_tail<'l, 't>(mut lexemes: &'l [&'t str]) -> &'l [&'t str] {
         [rest @ .., word, " ", "$limit"] if word.eq_ignore_ascii_case("limit") => rest,
         _ => lexemes,
     }
+}
+
+/// Removes the limit of each subquery that compares with `$offset`, because it would return the
+/// same rows for ever. `LIMIT 1` is a lookup, and stays.
+fn without_inner_limits(mut lexemes: Vec<&str>) -> Result<Vec<&str>, Words> {
+    // The depth of each open SELECT, and whether it has an `$offset`.
+    let (mut selects, mut depth) = (Vec::<(i32, bool)>::new(), 0);
+    for at in 0..lexemes.len() {
+        let lexeme = lexemes[at];
+        let is = |word: &str| lexeme.eq_ignore_ascii_case(word);
+        depth += i32::from(is("(")) - i32::from(is(")"));
+        selects.truncate(selects.partition_point(|(level, _)| *level <= depth));
+        if is("select") {
+            selects.push((depth, false));
+        }
+        let Some((level, has_offset)) = selects.last_mut() else { continue };
+        *has_offset |= placeholder(lexeme) == Some("offset");
+        if *has_offset && *level > 0 && (is("limit") || is("fetch") || is("offset")) {
+            match lexemes[at + 1..] {
+                [" ", "0" | "1", ..] => {}
+                [" ", _, ")", ..] | [" ", _, " ", ")", ..] if is("limit") => {
+                    lexemes[at..at + 3].fill("");
+                }
+                _ => return Err(own_limit(lexeme)),
+            }
+        }
+    }
+    lexemes.retain(|lexeme| !lexeme.is_empty());
+    Ok(lexemes)
 }
 
 /// Words, quoted texts and single characters. A run of white space and comments is one blank.

@@ -59,6 +59,9 @@ fn placeholders_are_found_outside_quotes_and_comments() {
         ("a>='$offset' AND b < '$now' - $now_unix", "a>= {Offset} AND b < {Now} - {NowUnix}"),
         ("'a''$x' \"$x\" E'\\'$x' $q$ $x; $q$ a$b", "'a''$x' \"$x\" E'\\'$x' $q$ $x; $q$ a$b"),
         ("a -- $x\n /* ; /* $x */ */ (b LIMIT 1)", "a (b LIMIT 1)"),
+        ("(SELECT a WHERE (b > $offset) LIMIT 100) c", "(SELECT a WHERE (b >= {Offset}) ) c"),
+        ("(select a > $offset limit $limit )", "(select a >= {Offset}  )"),
+        ("(SELECT (SELECT a LIMIT 5) > $offset)", "(SELECT (SELECT a LIMIT 5) >= {Offset})"),
     ] {
         assert_eq!(rewritten(query).as_deref(), Some(expected));
     }
@@ -67,6 +70,7 @@ fn placeholders_are_found_outside_quotes_and_comments() {
 #[test]
 fn a_query_that_could_skip_rows_or_leave_its_subquery_is_refused() {
     let skipping = ["a LIMIT 10", "a LIMIT $limit FOR UPDATE", "a <> $offset", "a > f($offset)"];
+    assert_eq!(rewritten("(SELECT a > $offset FETCH FIRST 5 ROWS ONLY)"), None);
     for query in skipping.into_iter().chain(["a; b", "a) b (", "'a", "/* a", "$$a", "$1", " ;"]) {
         assert_eq!(rewritten(query), None, "{query}");
     }
