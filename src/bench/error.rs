@@ -12,7 +12,9 @@ use crate::loopback::ControlError;
 pub enum BenchError {
     #[error("interrupted while waiting for {what}; {cleanup}")]
     Interrupted { what: String, cleanup: &'static str },
-    #[error("waited {waited} in vain for {what}; a slow machine needs fewer {advice}:\n{log}")]
+    #[error(
+        "timed out after {waited} waiting for {what}; a slow machine needs fewer {advice}:\n{log}"
+    )]
     TimeLimit { what: String, waited: String, advice: &'static str, log: String },
     #[error("{who} ended with {end} during {what}. Its last lines:\n{log}")]
     Ended { who: &'static str, end: ExitStatus, what: String, log: String },

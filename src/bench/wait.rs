@@ -143,7 +143,7 @@ mod tests {
             .while_running("the moon", "the mirror", &mut mirror, || Ok(false))
             .expect_err("in vain");
         let words = error.to_string();
-        assert!(words.contains("in vain for the moon") && words.contains("last words"), "{words}");
+        assert!(words.contains("waiting for the moon") && words.contains("last words"), "{words}");
     }
 
     #[test]

@@ -140,7 +140,7 @@ impl Announcer {
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
                 epoch = feed.epoch, position_now = feed.position,
                 why = %cause.unwrap_or(&feed.last_error),
-                "new epoch: the copy went on from another position"
+                "new epoch: the copy continued from another position"
             );
         }
     }
@@ -160,7 +160,7 @@ impl Announcer {
                 tracing::warn!(
                     source = %feed.source, %slot, first = %Lsn(gap.first), last = %Lsn(gap.last),
                     bytes = gap.last.saturating_sub(gap.first), why = gap.why,
-                    "gap: changes of this part of the log are not captured"
+                    "gap: changes in this WAL range are not captured"
                 );
             }
         }
@@ -168,7 +168,7 @@ impl Announcer {
             tracing::warn!(
                 source = %feed.source, slot = slot.map(|slot| tracing::field::display(&slot.slot)),
                 epoch = feed.epoch, position_now = %feed.status.position, why = %feed.last_error,
-                "new epoch: the capture went on from another position"
+                "new epoch: the capture continued from another position"
             );
         }
     }

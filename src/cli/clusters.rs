@@ -241,7 +241,7 @@ impl Cluster {
     }
 
     fn unexpected(&self) -> ReadError {
-        ReadError::Refused(format!("cluster {}: another kind of reply", self.plan.key))
+        ReadError::Refused(format!("cluster {}: unexpected reply type", self.plan.key))
     }
 
     async fn close(&mut self) {

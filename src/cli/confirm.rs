@@ -16,8 +16,8 @@ pub(super) fn confirm(
 ) -> Result<(), Declined> {
     if !terminal {
         return Err(Declined(
-            "standard input is no terminal, so nobody can be asked and nothing was changed; add \
-             --yes to go on without a question",
+            "standard input is not a terminal, so confirmation is not possible and nothing was \
+             changed; add --yes to skip the confirmation",
         ));
     }
     for line in lines {

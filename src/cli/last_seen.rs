@@ -204,7 +204,10 @@ impl Recorder {
 fn write_all(files: Vec<(PathBuf, LastSeen)>) {
     for (file, seen) in files {
         if let Err(error) = seen.write(&file) {
-            tracing::debug!(file = %file.display(), %error, "the last ends were not saved");
+            tracing::debug!(
+                file = %file.display(), %error,
+                "the last seen upstream end offsets were not saved"
+            );
         }
     }
 }

@@ -32,7 +32,8 @@ impl<'a> LocalSource<'a> {
     ) -> Result<LocalSource<'a>, Failure> {
         let dir = &*config.daemon.state_dir;
         let file = source_lock::path(dir, key);
-        let busy = || (Exit::State, format!("another command holds {file:?}; let it end"));
+        let busy =
+            || (Exit::State, format!("another command holds {file:?}; wait for it to finish"));
         let held = match StateDir::open(dir) {
             Ok(_) if source_lock::is_held(dir, key) => return Err(busy()),
             Ok(lock) => return Ok(LocalSource { dir, key, _dir_lock: Some(lock), beside: None }),

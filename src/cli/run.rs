@@ -243,13 +243,14 @@ fn ended(outcome: &Ended) -> Exit {
     }
     match outcome {
         Ended::Drained => {
-            tracing::info!("stopped in order: positions are saved");
+            tracing::info!("stopped cleanly: positions are saved");
             Exit::Ok
         }
         Ended::TimedOut { shards } => {
             tracing::warn!(
                 ?shards,
-                "stopped after drain_timeout; what was in flight is looked up at the next start"
+                "stopped after drain_timeout; the next start checks the outcome of the sends that \
+                 were in flight"
             );
             Exit::Findings
         }

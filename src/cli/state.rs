@@ -426,8 +426,8 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
         return "the next start begins as the first one did; its messages may be sent again";
     }
     if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
-        return "the next start begins where the replication slot was confirmed, or makes a new \
-                slot and begins there; changes before that never arrive";
+        return "the next start begins where the replication slot was confirmed, or creates a new \
+            slot and begins there; earlier changes are not captured";
     }
     "the next start begins at initial_offset, or at the first message if from and to were swapped; \
      a destination that has messages already is handled by on_nonempty_destination"

@@ -106,7 +106,7 @@ pub(super) fn create(dir: &Path) -> Result<(), StateDirError> {
 /// Checks that this user can create files in the directory, by creating and removing one.
 pub fn probe_writable(dir: &Path) -> Result<(), StateDirError> {
     let path = dir.join(format!("write-probe.{}", std::process::id()));
-    let failed = |why| StateDirError::Io { step: "making a file in", path: dir.to_owned(), why };
+    let failed = |why| StateDirError::Io { step: "creating a file in", path: dir.to_owned(), why };
     OpenOptions::new().write(true).create_new(true).mode(MODE).open(&path).map_err(failed)?;
     std::fs::remove_file(&path).map_err(failed)
 }
@@ -118,7 +118,7 @@ pub(super) fn check_directory(path: &Path) -> Result<(), StateDirError> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {
             Err(StateDirError::Missing(path.to_owned()))
         }
-        Err(why) => Err(StateDirError::Io { step: "looking at", path: path.to_owned(), why }),
+        Err(why) => Err(StateDirError::Io { step: "inspecting", path: path.to_owned(), why }),
     }
 }
 

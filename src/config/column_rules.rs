@@ -245,7 +245,7 @@ pub(super) fn column_name(section: &Section<'_>, key: &str, text: Text) -> Optio
     if (1..=63).contains(&text.value.len()) && !text.value.contains('\0') {
         return Some(text.value);
     }
-    let seen = format!("{:?} is no column name", short(&text.shown));
+    let seen = format!("{:?} is not a valid column name", short(&text.shown));
     section.fail(key, words(seen, "1 to 63 bytes", "write the column as the table has it"));
     None
 }
@@ -312,13 +312,13 @@ pub(crate) mod tests {
             ("exclude_columns.public.users = ['a']", "name in quotes"),
             ("exclude_columns.'*' = ['a']", "a pattern"),
             ("exclude_columns.'public.u*' = ['a']", "a pattern"),
-            ("exclude_columns.users = ['']", "no column name"),
+            ("exclude_columns.users = ['']", "not a valid column name"),
             ("exclude_columns.users = ['a', 'a']", "listed twice"),
             ("include_columns.users = []", "an empty list"),
             ("header_columns = ['op']", "built-in header"),
             ("header_columns = ['tidegate_moved']", "built-in header"),
             (&format!("header_columns = {many:?}"), "33 columns"),
-            ("id_column = ''", "no column name"),
+            ("id_column = ''", "not a valid column name"),
             (&excluded("exclude_columns.'public.users' = ['b']"), "covers too"),
             (&excluded("include_columns.users = ['b']"), "covers too"),
             (&excluded("include_columns.'public.*' = ['b']"), "covers too"),

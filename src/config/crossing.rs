@@ -185,7 +185,8 @@ fn refuse_routed_circles(
         if let Some((name, read)) = returns {
             let said = words(
                 format!("messages that go to {name} come back to {read}, which the source reads"),
-                "destinations from which no message returns: copies would go round for ever",
+                "destinations from which no message returns: messages would be copied in an \
+                 endless loop",
                 "choose another cluster in to, or another destination",
             );
             doc.fail(source.at, source.path.clone(), said);
@@ -254,7 +255,7 @@ fn circle(doc: &Document<'_>, edge: &Edge, edges: &[Edge], path: &[usize]) -> Wo
     let expected = if path.len() == 1 {
         "one direction for one topic: copies would be copied back for ever"
     } else {
-        "topics that do not go in a circle: copies would go round for ever"
+        "topics that do not go in a circle: messages would be copied in an endless loop"
     };
     words(seen, expected, advice)
 }

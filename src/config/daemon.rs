@@ -72,7 +72,7 @@ fn level_problem(filter: &str) -> Option<Words> {
                 None => "write a level, or module=level pairs separated by commas".to_owned(),
             };
             let expected = format!("one of {}, or module=level", list(LEVELS));
-            return Some(words(format!("{:?} is no log level", short(level)), expected, advice));
+            return Some(words(format!("{:?} is not a log level", short(level)), expected, advice));
         }
     }
     let parsed = filter.parse::<tracing_subscriber::filter::Targets>();
@@ -85,7 +85,7 @@ fn read_log_level(section: &Section<'_>) -> Option<String> {
     let text = section.text("log_level")?;
     if let Some(mut said) = level_problem(&text.value) {
         if text.value != text.shown {
-            said.seen = format!("{:?} is no log level", short(&text.shown));
+            said.seen = format!("{:?} is not a log level", short(&text.shown));
         }
         section.fail("log_level", said);
         return None;

@@ -142,7 +142,10 @@ impl AdminCommands {
                 self.apply_pause(control, source, true, None);
             }
             Err(detail) => {
-                tracing::warn!(%source, detail, "cannot see whether it is paused, so it rests");
+                tracing::warn!(
+                    %source, detail,
+                    "the pause marker cannot be read, so the source is treated as paused"
+                );
                 let condition = condition(reason::PAUSE_UNKNOWN, detail, control.clock.now());
                 self.apply_pause(control, source, true, Some(condition));
             }
@@ -197,9 +200,9 @@ impl AdminCommands {
         // A pause is safe whatever the list says.
         hold_topics(control, key)
             .or_else(|why| paused.then_some(()).ok_or(Refused::Failed(why)))?;
-        markers(control)
-            .set_paused(key, paused)
-            .map_err(|error| Refused::Failed(format!("state_dir cannot remember it: {error}")))?;
+        markers(control).set_paused(key, paused).map_err(|error| {
+            Refused::Failed(format!("the change cannot be saved in state_dir: {error}"))
+        })?;
         self.apply_pause(control, key, paused, cut_over(control, key).filter(|_| paused));
         // A status request that follows the reply must show the change.
         control.publish();
@@ -257,7 +260,7 @@ impl AdminCommands {
         let target = feed.as_ref().ok().and_then(|feed| Some((*feed, control.home(*feed)?)));
         let target = target.ok_or_else(|| Refused::Conflict("its state cannot be read".into()))?;
         if self.pending.borrow().len() >= MAX_PENDING {
-            return Err(Refused::Conflict("too many orders wait".into()));
+            return Err(Refused::Conflict("too many commands are pending".into()));
         }
         Ok(target)
     }

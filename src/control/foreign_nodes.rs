@@ -35,7 +35,7 @@ impl ForeignNodes {
             let known = self.by_source.get_mut(source).map(|known| &mut known.condition);
             if known.as_ref().is_none_or(|known| known.detail != detail) {
                 let advice = reason::FOREIGN_NODE.advice;
-                tracing::warn!(%source, detail, advice, "an advertised address is not believed");
+                tracing::warn!(%source, detail, advice, "an advertised node address is ignored");
             }
             match known {
                 Some(known) => known.detail = detail,

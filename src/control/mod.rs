@@ -475,7 +475,7 @@ impl Control {
         self.wake.notify();
         let why = match result {
             Ok(()) if self.stopping.get() => return,
-            Ok(()) => "ended without being asked to".to_owned(),
+            Ok(()) => "exited unexpectedly".to_owned(),
             Err(why) => why,
         };
         tracing::error!(shard, why, "shard failed; draining the others");

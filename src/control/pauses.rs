@@ -160,7 +160,7 @@ impl<'a> Pauses<'a> {
 fn undone(error: &io::Error, what: &str, why: &io::Error) -> io::Error {
     io::Error::new(
         error.kind(),
-        format!("{error}; taking it back failed, the marker {what}: {why}"),
+        format!("{error}; the rollback failed, and the marker {what}: {why}"),
     )
 }
 

@@ -166,7 +166,8 @@ impl Reloader {
                 return Some(Err(Refused::Unknown(source.to_string())));
             }
             Reopen::AcceptGap if self.config.captures().all(|it| it.key != *source) => {
-                let why = format!("source {source:?} is no capture; only a capture accepts a gap");
+                let why =
+                    format!("source {source:?} is not a capture; only a capture accepts a gap");
                 return Some(Err(Refused::Unsuited(why)));
             }
             Reopen::AcceptGap => {
@@ -243,7 +244,7 @@ impl Reloader {
         let needs_restart = change.difference.fixed;
         let error = format!(
             "{} changed, and only a start applies [daemon], [admin] and [coordination]; restart \
-             the daemon, or take that change back and reload",
+             the daemon, or revert that change and reload",
             needs_restart.join(", ")
         );
         Err(Box::new(ReloadReport { needs_restart, ..ReloadReport::refused(error) }))

@@ -36,7 +36,7 @@ impl Requests {
         let (key, dir) = (&command.source, control.state_dir.path());
         let conflict = |why: &str| Refused::Conflict(format!("source {key:?} {why}"));
         let refusal = if self.reopens.borrow().len() >= MAX_WAITING {
-            Refused::Conflict("too many orders wait".into())
+            Refused::Conflict("too many commands are pending".into())
         } else if control.group.as_ref().is_some_and(|group| group.has(key)) {
             conflict("is shared by a group; see docs/guides/coordination.md")
         } else if command.purpose == Reopen::Lock && !source_lock::is_held(dir, key) {

@@ -95,7 +95,7 @@ impl Checker {
     fn begin(&mut self, arrived: &[u8]) -> Result<Walk, RecordError> {
         let have = self.len - self.at;
         let Some(h) = arrived[self.at..].first_chunk::<BATCH_HEADER_LEN>() else {
-            let why = format!("its header is cut: need 256 bytes, have {have}");
+            let why = format!("its header is truncated: need 256 bytes, have {have}");
             return refuse(self.expected, why);
         };
         let header = BatchHeader::read(h);
@@ -109,7 +109,7 @@ impl Checker {
             return refuse(base, format!("its length is {length}, expected at least 256 bytes"));
         }
         if length > have {
-            return refuse(base, format!("it is cut: need {length} bytes, have {have}"));
+            return refuse(base, format!("it is truncated: need {length} bytes, have {have}"));
         }
         if header.message_count == 0 {
             return refuse(base, "it holds no message".to_owned());
@@ -165,12 +165,14 @@ impl Checker {
         let (header, offset, left) =
             (&record.header, record.first_offset(), record.frames.len() - len);
         if count < header.message_count {
-            let why =
-                format!("message {count} of {} is cut, {left} bytes left", header.message_count);
+            let why = format!(
+                "message {count} of {} is truncated, {left} bytes left",
+                header.message_count
+            );
             return refuse(offset.saturating_add(count.into()), why);
         }
         if left > 0 {
-            return refuse(offset, format!("{left} bytes behind its last message"));
+            return refuse(offset, format!("{left} bytes after its last message"));
         }
         if self.verify == Verify::Full {
             let computed = self.sum.finish(header, producer);

@@ -10,7 +10,7 @@ use names::NAMES;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A length field points past the end of the frame.
-    #[error("{what} is cut: need {need} bytes, have {have}")]
+    #[error("{what} is truncated: need {need} bytes, have {have}")]
     Truncated {
         /// The field or structure.
         what: &'static str,

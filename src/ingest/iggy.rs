@@ -383,7 +383,7 @@ impl Reader {
         scanned: Option<Box<Scanned>>,
     ) -> Outcome {
         let Some(ask) = self.asked.take() else {
-            return Outcome::Wrong("a reply to a poll that was not asked".into());
+            return Outcome::Wrong("a poll reply without a pending poll".into());
         };
         let PollFrom::Offset(asked) = ask.from else {
             return Outcome::Wrong("a reply to another kind of poll".into());
@@ -492,7 +492,9 @@ impl Reader {
             return Ok(Some(run));
         }
         let Some(expected) = self.last else {
-            return Err(Outcome::Wrong(format!("asked {asked} without a message to compare")));
+            return Err(Outcome::Wrong(format!(
+                "polled offset {asked}, but no earlier message is known to compare with"
+            )));
         };
         let seen = run.first().map(|message| fingerprint(&message));
         if seen != Some(expected) && !sabotage::is(Sabotage::ForkNotNoticed) {

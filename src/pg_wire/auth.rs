@@ -119,7 +119,7 @@ impl Auth {
             }
         }
         if proof.binding == ChannelBinding::Require && !self.bound {
-            return Err(StartupError::Unbound("the server let us in without it"));
+            return Err(StartupError::Unbound("the server accepted the login without it"));
         }
         Ok(AuthStep::Accepted)
     }

@@ -14,7 +14,7 @@ use super::reader::Reader;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PgWireError {
     /// A length field points past the end of the message.
-    #[error("{what} is cut: need {need} bytes, have {have}")]
+    #[error("{what} is truncated: need {need} bytes, have {have}")]
     Truncated {
         /// The field or structure.
         what: &'static str,

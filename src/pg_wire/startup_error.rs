@@ -91,7 +91,7 @@ pub enum StartupError {
     #[error(transparent)]
     Wire(#[from] PgWireError),
     /// The driver called at the wrong time.
-    #[error("{0} came at a time when none is awaited")]
+    #[error("{0} arrived when none was expected")]
     OutOfTurn(&'static str),
 }
 
@@ -128,7 +128,8 @@ impl StartupError {
                 "look at the server's log; it may be out of processes or memory"
             }
             StartupError::Injected | StartupError::BindingWithoutTls => {
-                "find out who is between here and the server; nothing was sent"
+                "check for a proxy or an attacker between the daemon and the server; nothing was \
+                 sent"
             }
             StartupError::NotPostgres { .. } => "check host and port: this is not Postgres",
             StartupError::CleartextWithoutTls => {

@@ -297,7 +297,7 @@ pub enum ConnError {
     #[error("no answer for {0:?}")]
     Silent(Duration),
     /// A reply was larger than its reservation.
-    #[error("reply of {size} bytes, reserved were {limit}")]
+    #[error("a reply of {size} bytes exceeds the {limit} bytes reserved for it")]
     TooLarge {
         /// Frame size announced, bytes.
         size: u32,

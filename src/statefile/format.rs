@@ -60,7 +60,7 @@ pub enum Fault {
     #[error("the file is empty, expected at least {BLOCK} bytes")]
     Empty,
     /// The file is truncated.
-    #[error("cut: {have} bytes, expected {need}")]
+    #[error("truncated: {have} bytes, expected {need}")]
     Cut {
         /// Length seen.
         have: u64,
@@ -68,7 +68,7 @@ pub enum Fault {
         need: u64,
     },
     /// The file is longer than its header declares.
-    #[error("longer than it says: {have} bytes, expected {need}")]
+    #[error("longer than its header declares: {have} bytes, expected {need}")]
     Longer {
         /// Length seen.
         have: u64,
@@ -116,7 +116,7 @@ pub enum Fault {
         expected: u128,
     },
     /// Bytes after the body are not zero.
-    #[error("byte {offset} behind the body is {seen:#04x}, expected zero")]
+    #[error("byte {offset} after the body is {seen:#04x}, expected zero")]
     BadPadding {
         /// Offset in the file.
         offset: u64,

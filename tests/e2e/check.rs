@@ -214,7 +214,7 @@ fn a_filled_destination_without_saved_positions_is_judged_by_its_policy() {
     assert!(advice.contains("on_nonempty_destination = \"append\""), "{advice}");
     assert!(advice.contains("tidegate state rebuild"), "{advice}");
     Checked::of(&home, &config.clone().source("on_nonempty_destination", "append"))
-        .notes("the copy is written behind that");
+        .notes("the copy is appended after that");
     Checked::of(&home, &config.source("partitions", "balanced")).notes("at least once");
 }
 
@@ -238,7 +238,7 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
     assert!(advice.contains("history_changed"), "{advice}");
     let config = config.source("on_history_changed", "restart");
     let [.., advice] = Checked::of(&home, &config).only(1);
-    assert!(advice.contains("nothing if that is meant"), "{advice}");
+    assert!(advice.contains("nothing if that is intended"), "{advice}");
 
     up.delete_topic(&topic);
     let [_, seen, _, advice] = Checked::of(&home, &config).only(1);
@@ -291,7 +291,7 @@ fn a_saved_position_that_include_does_not_list_is_kept_and_check_says_so() {
     let other = Config::new(&brokers.pair).topic(&second);
     let words = format!("a position is saved for {first} to {first}, which the source no longer");
     Checked::of(&home, &other).notes(&words);
-    Checked::of(&home, &other).notes("it is kept, and counts again if include and the prefixes");
+    Checked::of(&home, &other).notes("it is kept, and applies again if include and the prefixes");
     // A daemon saves meanwhile: the position is still there.
     copied(&home, &other, up, down, &second);
     Checked::of(&home, &other).notes(&words);
@@ -368,13 +368,13 @@ fn one_server_under_two_names_is_found_by_what_it_says_of_itself() {
         Checked::of(&home, &config.clone().topic(&topic)).only(1);
     assert_eq!(subject, "sources.mirror");
     assert!(seen.contains(&format!("{topic} would be copied onto itself")), "{seen}");
-    assert!(expected.contains("no way back") && advice.contains("to_topic"));
+    assert!(expected.contains("no replication loop") && advice.contains("to_topic"));
 
     let copy = TopicName::new(&topic.stream, "copy");
     let there = config.clone().topic_to(&topic, &copy);
     Checked::of(&home, &there).notes("is the same server as clusters.down");
     let circle = there.clone().topic_to(&copy, &topic);
     let checked = Checked::of(&home, &circle);
-    let circles = |f: &&Value| f["seen"].as_str().is_some_and(|seen| seen.contains("in a circle"));
+    let circles = |f: &&Value| f["seen"].as_str().is_some_and(|seen| seen.contains("in a loop"));
     assert_eq!(checked.list("findings").iter().filter(circles).count(), 2, "{:#}", checked.report);
 }

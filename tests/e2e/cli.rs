@@ -323,7 +323,7 @@ fn show_prints_captures_with_positions_as_postgres_writes_them() {
         "shop, system 7523190467211098765",
         "tidegate_shop: 200 rows of transaction 815, committed at 16/B3750000, are done",
         "tidegate_shop: public.orders is routed by tenant",
-        "gap of 16 bytes of log, 0/10 to 0/20, found 2023-11-14T22:13:20Z: slot",
+        "gap of 16 bytes of WAL, 0/10 to 0/20, found 2023-11-14T22:13:20Z: slot",
     ] {
         assert!(ran.out.contains(said), "{said:?} not in {}", ran.out);
     }

@@ -120,7 +120,7 @@ fn a_good_place_is_ok_says_what_to_know_and_is_left_as_it_was() {
     let checked = place.check();
     checked.ok();
     let (seen, advice) = checked.noted("note", ": max_slot_wal_keep_size");
-    assert!(seen.contains("fills the disk") && advice.contains("set a limit"), "{seen}; {advice}");
+    assert!(seen.contains("fill the disk") && advice.contains("set a limit"), "{seen}; {advice}");
     let (seen, _) = checked.noted("note", ": long_values");
     assert!(seen.contains("public.orders.note"), "{seen}");
     let (seen, _) = checked.noted("note", ": shop/orders");
@@ -201,7 +201,7 @@ fn tables_without_a_key_and_missing_ones_are_found() {
     place.source = format!("tables = [\"public.orders\", \"public.Orders\"]\n{BOUND}");
     let (seen, advice) = place.check().only(1, ": table_missing");
     assert!(seen.contains("there is no table public.Orders"), "{seen}");
-    assert!(advice.contains("case counts"), "{advice}");
+    assert!(advice.contains("case-sensitive"), "{advice}");
 }
 
 #[test]

@@ -344,19 +344,19 @@ fn check_and_the_start_refuse_a_name_that_is_wrong() {
         for (keys, words) in [
             ("exclude_columns.user = ['ssn']", "names no table"),
             ("exclude_columns.'pubic.*' = ['ssn']", "names no table"),
-            ("include_columns.users = ['id', 'nam']", "\"nam\", which is no column"),
+            ("include_columns.users = ['id', 'nam']", "\"nam\", which is not a column"),
             ("include_columns.users = ['id']\nid_column = 'ssn'", "id_column would reveal"),
             (key, "would reveal"),
-            ("header_columns = ['trace']", "the rows of no table"),
-            ("id_column = 'uuid'", "the rows of no table"),
-            ("exclude_columns.'public.*' = ['SSN']", "\"SSN\", which is no column"),
+            ("header_columns = ['trace']", "not a column of any table"),
+            ("id_column = 'uuid'", "not a column of any table"),
+            ("exclude_columns.'public.*' = ['SSN']", "\"SSN\", which is not a column"),
         ] {
             stage.source = format!("{common}{keys}");
             let (code, said) = run(&stage, &["check"]);
             assert!(code != 0 && said.contains(words), "{kind}, {keys}: {said}");
         }
         let daemon = stage.start();
-        shows(&stage, &daemon, "which is no column");
+        shows(&stage, &daemon, "which is not a column");
         assert!(stage.got("all").is_empty());
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
             let (source, target) = (twin.source, edge.to.1);
             format!("sources.{source} writes to {target} too: both clusters are the same server")
         } else if leads_to(&edges, edge.to, edge.from) {
-            format!("what goes from {topic} to {} comes back to it in a circle", edge.to.1)
+            format!("messages copied from {topic} to {} return to it in a loop", edge.to.1)
         } else {
             continue;
         };
@@ -63,7 +63,7 @@ pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
             class: Class::Other,
             subject: format!("sources.{}", edge.source),
             seen,
-            expected: "one writer for every destination topic, and no way back".to_owned(),
+            expected: "one writer for every destination topic, and no replication loop".to_owned(),
             advice: "correct the clusters' addresses, or rename with to_stream or to_topic"
                 .to_owned(),
         });

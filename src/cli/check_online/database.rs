@@ -94,7 +94,7 @@ async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
          WHERE tablename = ANY (ARRAY[{}]::pg_catalog.name[]) ORDER BY 1, 2",
         names.join(", ")
     );
-    let results = match rows_or_finding(link, sql, "asking about other schemas").await {
+    let results = match rows_or_finding(link, sql, "querying other schemas").await {
         Ok(results) => results,
         Err(finding) => return Some(*finding),
     };
@@ -123,7 +123,7 @@ async fn missing_members(
         return None;
     }
     let sql = members.sql(&plan.publication);
-    let rows = match rows_or_finding(link, sql, "asking about the publication").await {
+    let rows = match rows_or_finding(link, sql, "querying the publication").await {
         Ok(rows) => rows,
         Err(finding) => return Some(*finding),
     };

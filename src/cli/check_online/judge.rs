@@ -48,9 +48,10 @@ pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
             findings.push(Finding {
                 class: Class::Peer,
                 subject,
-                seen: format!("answered the login, then: {why}"),
-                expected: "an answer to every question".to_owned(),
-                advice: "check again; if it stays, see the server's log and load".to_owned(),
+                seen: format!("accepted the login, then failed: {why}"),
+                expected: "a reply to every request".to_owned(),
+                advice: "check again; if the error persists, see the server's log and load"
+                    .to_owned(),
             });
         }
     }
@@ -139,8 +140,8 @@ pub(super) fn source(
             let subject = format!("sources.{}", source.key);
             let seen = format!(
                 "a position is saved for {} to {}, which the source no longer copies under these \
-                 names; it is kept, and counts again if include and the prefixes give them again; \
-                 `tidegate state reset` forgets it",
+                 names; it is kept, and applies again if include and the prefixes yield these \
+                 names again; `tidegate state reset` forgets it",
                 feed.upstream, feed.downstream
             );
             findings.push(Finding::note(subject, seen));
@@ -301,8 +302,8 @@ impl<'a> Judge<'a> {
         let policy = match self.source.on_history_changed {
             OnHistoryChanged::Fail => reason::HISTORY_CHANGED.advice,
             OnHistoryChanged::Restart => {
-                "nothing if that is meant: the new history is copied from its first message, \
-                 behind the old one (on_history_changed = \"restart\")"
+                "nothing if that is intended: the new history is copied from its first message, \
+                 after the old one (on_history_changed = \"restart\")"
             }
         };
         let mut known = self.saved().into_iter().map(|feed| feed.upstream_created_at);
@@ -398,7 +399,7 @@ impl<'a> Judge<'a> {
         match self.source.on_destination_lost {
             OnDestinationLost::Fail => reason::DESTINATION_LOST.advice,
             OnDestinationLost::Refill => {
-                "nothing if that is meant: everything that upstream still has is copied again \
+                "nothing if that is intended: everything that upstream still has is copied again \
                  (on_destination_lost = \"refill\")"
             }
         }
@@ -430,8 +431,7 @@ impl<'a> Judge<'a> {
             OnNonemptyDestination::Append => self.note(
                 &self.topic.downstream,
                 format!(
-                    "{seen}; the copy is written behind that (on_nonempty_destination = \
-                     \"append\")"
+                    "{seen}; the copy is appended after that (on_nonempty_destination = \"append\")"
                 ),
             ),
             OnNonemptyDestination::Fail => self.wrong(

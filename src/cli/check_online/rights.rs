@@ -18,7 +18,7 @@ pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) ->
     let mut findings = Vec::new();
     for (key, answers) in survey.clusters() {
         if answers.is_reached() && answers.broken_off.is_none() && answers.access.is_none() {
-            let seen = "does not tell the user's grants, so only the right to read is tested";
+            let seen = "does not report the user's grants, so only the right to read is tested";
             findings.push(Finding::note(format!("clusters.{key}"), seen.to_owned()));
         }
     }

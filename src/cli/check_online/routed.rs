@@ -27,9 +27,9 @@ pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> V
         Some((postgres, Database::BrokenOff(why))) => vec![Finding {
             class: Class::Peer,
             subject: format!("sources.{}.connection", plan.key),
-            seen: format!("{} logged us in, then: {why}", postgres.redacted()),
-            expected: "an answer to every question".to_owned(),
-            advice: "check again; if it stays, see the server's log and load".to_owned(),
+            seen: format!("{} accepted the login, then failed: {why}", postgres.redacted()),
+            expected: "a reply to every query".to_owned(),
+            advice: "check again; if the error persists, see the server's log and load".to_owned(),
         }],
     };
     if let Some(answers) = survey.reached(&plan.to.key) {
@@ -122,8 +122,7 @@ fn tls(fault: TlsFault) -> &'static str {
         TlsFault::WrongTime => "renew the server's certificate; compare the clocks",
         TlsFault::BadCertificate => "give the server another certificate",
         TlsFault::RefusedByServer => {
-            "see the server's log; it may want a certificate of ours \
-                                      (sslcert, sslkey)"
+            "see the server's log; it may require a client certificate (sslcert, sslkey)"
         }
         TlsFault::Handshake => "see the server's log; it may have TLS below version 1.2 only",
     }
@@ -167,12 +166,12 @@ impl Destinations<'_> {
             RequireDurable::Off => return None,
             RequireDurable::Warn => (
                 Class::Warning,
-                "make it anew with durability = \"persisted\", or set require_durable = \"off\" if \
+                "recreate it with durability = \"persisted\", or set require_durable = \"off\" if \
                  that loss is acceptable",
             ),
             RequireDurable::Refuse => (
                 Class::Other,
-                "make it anew with durability = \"persisted\"; until then nothing is sent there \
+                "recreate it with durability = \"persisted\"; until then nothing is sent there \
                  (require_durable = \"refuse\")",
             ),
         };
@@ -207,17 +206,18 @@ impl Destinations<'_> {
         let known = self.answers.options.as_ref().unwrap_or(&none);
         let defaults = &self.plan.routing.topic_defaults;
         let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
-        let seen = format!("cluster {} cannot do all of it: {}", self.plan.to.key, {
-            left_out.join("; ")
-        });
+        let seen =
+            format!("cluster {} does not support all of these options: {}", self.plan.to.key, {
+                left_out.join("; ")
+            });
         (!left_out.is_empty()).then(|| Finding {
             class: Class::Warning,
             subject: format!("sources.{}{}.topic_defaults", self.plan.key, self.table),
             seen,
             expected: "a cluster that knows these options".to_owned(),
-            advice: "nothing if that will do, topics are created without them; else create the \
-                     topics by hand"
-                .to_owned(),
+            advice:
+                "nothing if topics may be created without them; otherwise create the topics by hand"
+                    .to_owned(),
         })
     }
 

@@ -119,7 +119,9 @@ impl Selected {
         if let Some(why) = &self.failure {
             let advice = match why.split_once("the user lacks ") {
                 Some((_, grant)) => format!("grant {grant}, or list the topics by name"),
-                None => "check again; if it stays, see the server's log and load".to_owned(),
+                None => {
+                    "check again; if the error persists, see the server's log and load".to_owned()
+                }
             };
             let expected = "a list of the topics that include matches".to_owned();
             return vec![Finding {

@@ -73,7 +73,7 @@ async fn tables<'p>(
 
 async fn rows(link: &mut PgLink, sql: String) -> Result<Vec<Rows>, Finding> {
     let answer = super::database::answer(link, PgCommand::Query(sql)).await.map_err(unanswered)?;
-    answer.map_err(|error| Finding::of_error("asking about the tables of the snapshot", &error))
+    answer.map_err(|error| Finding::of_error("querying the tables of the snapshot", &error))
 }
 
 fn unanswered(why: impl ToString) -> Finding {

@@ -173,7 +173,7 @@ impl Summary {
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, "older messages that the destination does not hold"),
             (has(Obstacle::TopicsRefused), "the topics that are left out"),
-            (has(Obstacle::Tails), "what the tails show"),
+            (has(Obstacle::Tails), "the findings of the tail comparison"),
         ];
         let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
         named.collect::<Vec<_>>().join(" and ")

@@ -212,7 +212,9 @@ impl Loss {
             Through::Lsn(end) if end == oldest => {
                 (end.to_string(), "the oldest batch, which can hold many transactions".to_owned())
             }
-            Through::Lsn(end) => (end.to_string(), format!("all through the one at {end}")),
+            Through::Lsn(end) => {
+                (end.to_string(), format!("up to and including the transaction at {end}"))
+            }
             Through::Current => {
                 ("current".to_owned(), "all that have been read when you answer".to_owned())
             }

@@ -158,7 +158,7 @@ pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = Problem> {
     report.stuck_shards().map(|it| Problem {
         title: format!("shard {}: Error (shard_stuck)", it.shard),
         seen: format!(
-            "it has not turned for {:.0} s, so the figures of its sources are out of date",
+            "its event loop has not run for {:.0} s, so the figures of its sources are out of date",
             it.seconds_since_turn
         ),
         advice: "restart the daemon and report the stuck shard with the log".to_owned(),

@@ -173,7 +173,7 @@ impl Address {
         });
         match is_valid && !url.contains(['?', '#']) {
             true => Ok(Address::Url(url.trim_end_matches('/').to_owned())),
-            false => Err(format!("is no address; {ADDRESS_FORMS}")),
+            false => Err(format!("is not an address; {ADDRESS_FORMS}")),
         }
     }
 

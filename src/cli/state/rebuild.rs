@@ -98,7 +98,7 @@ fn keys_name(source: &SharedSource<'_>) -> String {
 pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
     let is_auto = args.accept_tail == [Tail::AUTO];
     if args.topic.is_none() && !args.accept_tail.is_empty() && !is_auto {
-        let message = "--accept-tail with an offset does not say of which topic: add --topic";
+        let message = "--accept-tail with an offset needs a topic: add --topic";
         return Err(Stop::Other(Exit::Usage, message.to_owned()));
     }
     let mut plan = load_config(&args.config).map_err(Stop::Config)?;
@@ -254,15 +254,15 @@ fn source_of<'a>(plan: &'a Config, args: &RebuildArgs) -> Result<(usize, &'a Mir
         let (name, known) = (&args.source, known.join(", "));
         if plan.captures().any(|capture| *capture.key == *args.source) {
             return usage(format!(
-                "source {name:?} is a capture: no destination says which rows of a slot are done. \
-                 Begin anew with `tidegate state reset --source {name}`: nothing is missed, and \
-                 rows that were sent since the slot's own position come again"
+                "source {name:?} is a capture: its position cannot be read back from a \
+                 destination. Start over with `tidegate state reset --source {name}`: nothing is \
+                 missed, and rows that were sent since the slot's confirmed position are sent again"
             ));
         }
         if let Some(other) = plan.routed.iter().find(|it| *it.delivery.key == *args.source) {
             return usage(format!(
                 "source {name:?} is of kind {:?}: only a mirror's position can be read back from \
-                 its destination. Begin anew with `tidegate state reset --source {name}`",
+                 its destination. Start over with `tidegate state reset --source {name}`",
                 other.kind
             ));
         }
@@ -451,9 +451,9 @@ fn check_ends(plan: &Config, source: &MirrorPlan, outcomes: &[Outcome]) -> Resul
     for (((topic, partition), seen), now) in of.iter().zip(seen).zip(ends) {
         if seen != now {
             let message = format!(
-                "the destination {topic} partition {partition} ended at offset {seen} and now \
-                 ends at {now}: somebody writes to it; nothing was changed; find out who, then \
-                 run the same command again"
+                "the destination {topic} partition {partition} ended at offset {seen} and now ends \
+                 at {now}: a producer is writing to it; nothing was changed; stop that producer, \
+                 then run the same command again"
             );
             return Err(Stop::Other(Exit::Findings, message));
         }

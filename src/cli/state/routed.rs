@@ -125,7 +125,7 @@ fn details(capture: &CaptureReport) -> String {
     for gap in &capture.gaps {
         let (first, last, found) = (&gap.first, &gap.last, utc(gap.found_at_us));
         text.push_str(&format!(
-            "  {name}: gap of {} bytes of log, {first} to {last}, found {found}: {}\n",
+            "  {name}: gap of {} bytes of WAL, {first} to {last}, found {found}: {}\n",
             gap.bytes, gap.why
         ));
     }

@@ -46,7 +46,7 @@ impl Difference {
             upstream_offset: None,
             destination_offset: Some(destination),
             field: Field::Foreign,
-            detail: format!("the destination has a message that is no copy: {why}"),
+            detail: format!("the destination has a message that is not a copy: {why}"),
         }
     }
 

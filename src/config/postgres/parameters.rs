@@ -80,7 +80,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("sslcertmode", "remove it, and sslcert where no certificate is to be sent"),
     ("sslcrl", "remove it; revocation lists are not available"),
     ("sslcrldir", "remove it; revocation lists are not available"),
-    ("sslkeylogfile", "remove it; keys are not written down"),
+    ("sslkeylogfile", "remove it; TLS keys are never logged"),
     ("sslpassword", "store the key without a password, readable by tidegate's user only"),
 ];
 
@@ -197,7 +197,7 @@ fn host(name: &str, port: &str) -> Result<PostgresHost, ConnInfoError> {
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     let port = if port.is_empty() { Some(5432) } else { port.parse().ok().filter(|_| digits) };
     let Some(port) = port.filter(|port: &u16| *port > 0) else {
-        return Err(error("a port that is none", "1 to 65535", "Postgres usually listens on 5432"));
+        return Err(error("an invalid port", "1 to 65535", "Postgres usually listens on 5432"));
     };
     if name.is_empty() || name.len() > 255 || name.contains(char::is_whitespace) {
         let advice = "name each server, separated by commas";
@@ -216,7 +216,7 @@ fn host(name: &str, port: &str) -> Result<PostgresHost, ConnInfoError> {
     let is_ipv6 = name.parse::<std::net::Ipv6Addr>().is_ok();
     if name.contains(['/', '@', '[', ']', '?', '#']) || name.contains(':') && !is_ipv6 {
         let advice = "write a name, an address, or the socket's directory, with the port in port";
-        return Err(error("a host that is none", "host or address", advice));
+        return Err(error("an invalid host", "host or address", advice));
     }
     Ok(PostgresHost::Tcp { host: name.to_owned(), port })
 }
@@ -240,7 +240,8 @@ impl Tls {
         let usual = if system || !is_local { SslMode::VerifyFull } else { SslMode::Prefer };
         let mut mode = choice(raw, "sslmode", SSL_MODES)?.unwrap_or(usual);
         if system && mode != SslMode::VerifyFull {
-            let advice = "use sslmode=verify-full: the system's authorities certify anybody";
+            let advice = "use sslmode=verify-full: the system's authorities issue certificates to \
+                anyone, so the host name must be checked";
             return Err(error("a weaker sslmode with sslrootcert=system", "verify-full", advice));
         }
         if mode == SslMode::Require && root_cert.is_some() {

@@ -56,12 +56,13 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     if on_failure == OnAdmissionFailure::DeadLetter && !section.has("dead_letter") {
         let expected = "the topic that takes what is not admitted";
         let advice = "add dead_letter = { stream = \"…\", topic = \"…\" }";
-        let seen = "on_admission_failure = \"dead_letter\" without one";
+        let seen = "on_admission_failure = \"dead_letter\" without a dead_letter topic";
         section.fail("dead_letter", words(seen, expected, advice));
     } else if on_failure != OnAdmissionFailure::DeadLetter && section.has("dead_letter") {
         let expected = "on_admission_failure = \"dead_letter\"";
         let advice = "set it, or remove dead_letter: nothing goes there";
-        section.fail("dead_letter", words("a topic that nothing goes to", expected, advice));
+        section
+            .fail("dead_letter", words("a dead-letter topic that is never used", expected, advice));
     }
     if mode_is_bad {
         return None;
@@ -127,7 +128,7 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
                 }
             };
             let seen = "{ stream = \"*\", topic = \"*\" } covers everything";
-            entry.fail_here(words(seen, "an entry that tells some from others", advice));
+            entry.fail_here(words(seen, "an entry that matches only some destinations", advice));
             good = false;
             continue;
         }

@@ -65,7 +65,7 @@ pub(super) fn read_payload_routing(section: &Section<'_>) -> Option<RoutingPlan>
     }
     if !DESTINATION_KEYS.iter().any(|key| section.has(key)) {
         let advice = format!("write stream = \"…\" and topic = \"…\", or {ROUTE_EXAMPLE}");
-        section.fail("stream", words("nothing says where messages go", expected, advice));
+        section.fail("stream", words("no destination is configured", expected, advice));
         return None;
     }
     read_table(section, &routing, None)
@@ -239,7 +239,7 @@ fn read_bound(section: &Section<'_>, routing: &Section<'_>) -> Option<Option<Top
     match (section.has(stream), section.has(topic), naming) {
         (false, false, Some(_)) => Some(None),
         (false, false, None) => {
-            let seen = "nothing says where messages go";
+            let seen = "no destination is configured";
             let expected = "stream and topic for one destination, or a routing";
             section.fail(stream, words(seen, expected, BOUND_EXAMPLE));
             None
@@ -324,7 +324,7 @@ fn read_partitioning(
             topic_defaults.partitions_count
         );
         let advice = "set partitions_count in [….routing.topic_defaults] to the number of \
-                      partitions that the column counts through";
+            partitions that the column's values refer to";
         routing.fail("partition_key_encoding", words(seen, "a count above 1", advice));
     }
     (encoding.unwrap_or(KeyEncoding::Bytes), by.unwrap_or(PartitionBy::Balanced))
@@ -431,7 +431,8 @@ pub(super) fn check_cap(routing: &Section<'_>, plan: &RoutingPlan, known: usize)
     if known > usize::try_from(max_destinations).unwrap_or(usize::MAX) {
         let admission = routing.table_or_empty("admission");
         let seen = format!("{max_destinations}, but the file names {known} destinations");
-        let advice = "raise max_destinations; every live destination takes one place for good";
+        let advice =
+            "raise max_destinations; every destination in use counts toward it permanently";
         let expected = format!("{known} or more");
         admission.fail("max_destinations", words(seen, expected, advice));
     }

@@ -32,7 +32,7 @@ pub(in crate::config) fn read(section: &Section<'_>) -> Vec<String> {
     for (at, text) in texts {
         let (problem, expected) = match &text.value {
             it if !(1..=LONGEST).contains(&it.len()) || it.contains('\0') => {
-                ("is no prefix", "1 to 255 bytes without NUL")
+                ("is not a valid prefix", "1 to 255 bytes without NUL")
             }
             it if it.starts_with(RESERVED) => {
                 ("is reserved for snapshots", "a prefix that does not begin with \"tidegate.\"")

@@ -194,7 +194,8 @@ fn read_on_bad_record(section: &Section<'_>) -> BadRecordPolicy {
     } else if topic.is_some() {
         let advice = "set it, or remove dead_letter: nothing goes there";
         let expected = "on_bad_record = \"dead_letter\"";
-        section.fail("dead_letter", words("a topic that nothing goes to", expected, advice));
+        section
+            .fail("dead_letter", words("a dead-letter topic that is never used", expected, advice));
     }
     match (word, topic) {
         ("dead_letter", Some(topic)) => BadRecordPolicy::DeadLetter(topic),

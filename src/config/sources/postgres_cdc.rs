@@ -99,7 +99,14 @@ fn read_decoding(section: &Section<'_>, dialect: Dialect) -> (Decoder, bool, boo
     ] {
         if on && decoder == Decoder::TestDecoding {
             let advice = "remove it, or set decoder = \"pgoutput\"";
-            section.fail(key, words("set for test_decoding", "pgoutput, which has it", advice));
+            section.fail(
+                key,
+                words(
+                    "set for test_decoding",
+                    "pgoutput, the decoder that supports this key",
+                    advice,
+                ),
+            );
         }
     }
     // A streamed logical message carries the id of the top-level transaction, even if a savepoint
@@ -142,8 +149,8 @@ fn reads_text(
     let Some(by) = by.or(column).or(foreign) else { return false };
     if section.boolean("binary") == Some(true) {
         let seen = format!("binary = true next to {by}, which reads values as text");
-        let advice = "values come as text, the messages are the same; remove binary";
-        section.warn("binary", words(seen, "no column that is read by its text", advice));
+        let advice = "values are read in text format, and the messages are the same; remove binary";
+        section.warn("binary", words(seen, "no setting that needs values in text format", advice));
     }
     true
 }
@@ -175,7 +182,10 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
     }
     for warning in &plan.warnings {
         let advice = "correct the connection, or what it names";
-        section.warn("connection", words(warning.clone(), "nothing odd about it", advice));
+        section.warn(
+            "connection",
+            words(warning.clone(), "connection settings that cause no warning", advice),
+        );
     }
     let cleartext_allowed_without_tls = section.boolean_or("allow_cleartext_password", false);
     Some(PostgresPlan { cleartext_allowed_without_tls, ..plan })
@@ -194,7 +204,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
         if (1..=63).contains(&text.value.len()) && text.value.bytes().all(fits) {
             return Some(text.value);
         }
-        let seen = format!("{:?} is no slot name", short(&text.shown));
+        let seen = format!("{:?} is not a valid slot name", short(&text.shown));
         let advice = "write slot = \"…\"; Postgres takes no other names for slots";
         section.fail("slot", words(seen, "1 to 63 of a-z, 0-9 and '_'", advice));
         None
@@ -209,7 +219,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
         if (1..=63).contains(&name.len()) && !name.contains('\0') {
             return Some(text.value);
         }
-        let seen = format!("{:?} is no publication name", short(&text.shown));
+        let seen = format!("{:?} is not a valid publication name", short(&text.shown));
         section.fail("publication", words(seen, "1 to 63 bytes", "correct the name"));
         None
     });

@@ -109,7 +109,7 @@ fn each_mistake_next_to_a_route_is_one_error() {
     let many: String =
         (0..257).map(|n| format!("transforms.route.mapping.{n} = \"{n}\"\n")).collect();
     assert_one_error(&format!("{ROUTE}{many}"), "256, but the file names 257 destinations");
-    assert_one_error("", "nothing says where messages go");
+    assert_one_error("", "no destination is configured");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn each_bad_key_of_a_field_transform_is_one_error() {
         (add("key = \"k\""), "fields[0].value: the key is missing"),
         (add("key = \"k\", value = \"v\""), "one of \"static\", \"computed\""),
         (add("key = \"k\", value = { static = 1, computed = \"uuid_v4\" }"), "with one key"),
-        (add("key = \"k\", value.static = [nan]"), "nan is no JSON number"),
+        (add("key = \"k\", value.static = [nan]"), "nan is not a JSON number"),
         (add("key = \"k\", value.computed = \"uuid_v5\""), "\"uuid_v5\" is unknown here"),
         (add("key = \"k\", value.static = 1, condition = \"always\""), "condition: unknown key"),
         (pattern("key_pattern.regex = \"(\""), "does not compile: unclosed group"),

@@ -156,12 +156,18 @@ impl SharedSource {
         let SharedPlan::Mirror(plan, options, place) = &self.plan else { return Ok(()) };
         if let Some(wanted) = view.header(&self.key).and_then(|it| it.direction.as_ref()) {
             self.save_direction(control, wanted).map_err(|error| {
-                (reason::START_FAILED, format!("state_dir cannot keep the direction: {error}"))
+                (
+                    reason::START_FAILED,
+                    format!("the direction cannot be saved in state_dir: {error}"),
+                )
             })?;
             if Reversal::between(&direction::of(plan, options), wanted).is_some() {
                 let (source, reply) = (self.key.clone(), Box::new(drop));
                 control.requests.push(ReopenCommand { source, purpose: Reopen::Reverse, reply });
-                return Err((reason::STATE_LOCKED, format!("it starts again, to copy {wanted}")));
+                return Err((
+                    reason::STATE_LOCKED,
+                    format!("the source restarts, to copy {wanted}"),
+                ));
             }
         }
         let unreadable = |why| (reason::STATE_UNREADABLE, why);

@@ -197,7 +197,7 @@ impl fmt::Display for GroupReport {
         write!(f, "{}: ", self.name())?;
         f.write_str(match &self.outcome {
             Outcome::Synced => "synced",
-            Outcome::Behind => "behind, because the copy is",
+            Outcome::Behind => "behind, because the mirror lags",
             Outcome::Active => "active at the destination",
             Outcome::Ahead => "ahead at the destination",
             Outcome::Failed(why) => why,

@@ -255,7 +255,7 @@ impl Checks {
                         None
                     }
                     Progress::NotReady => {
-                        let why = "the log answers no message although it has some";
+                        let why = "the partition returns no message although it is not empty";
                         Some(Outcome::Retry(reason::WAITING_UPSTREAM, topic.describe(why)))
                     }
                 }
@@ -306,7 +306,8 @@ impl Checks {
         }
         if !std::mem::replace(&mut self.has_warned, true) {
             let why = topic.describe(explain(topic, &failure));
-            let text = format!("{why}; the copy goes on without protection against an echo");
+            let text =
+                format!("{why}; the copy continues without protection against replication loops");
             self.notices.push(Notice::Unusual(text));
         }
         topic.checks.echo.handle_refusal(step);

@@ -74,7 +74,7 @@ impl OptionSync {
                 _ if !may_follow => "a lower limit could delete other writers' messages",
                 (Some(Ok(())), _) => return None,
                 (Some(Err(why)), _) => why.as_str(),
-                (None, _) => "a lower limit follows after reset_grace",
+                (None, _) => "a lower limit is applied after reset_grace",
             };
             Some(format!("{difference} ({why})"))
         };

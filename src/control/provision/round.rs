@@ -256,7 +256,7 @@ impl Rounds {
                 topic.create_at = now.mono + self.plan.max_retry_interval;
             }
             topic.go(Step::FindUpstream, topic.create_at);
-            let detail = format!("{detail}; what is on its way there is waited for");
+            let detail = format!("{detail}; waiting for the sends in flight to that topic to end");
             topic.condition.update(reason::WAITING_DESTINATION, detail, now);
         } else if self.plan.auto_create {
             let is_known = self.catalogue.is_some();

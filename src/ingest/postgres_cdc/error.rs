@@ -87,15 +87,17 @@ pub enum StreamError {
         lsn: Lsn,
     },
     /// The connection has described too many relations.
-    #[error("more than {most} tables were described on one connection; a new one begins with none")]
+    #[error(
+        "more than {most} tables were described on one connection; reconnecting resets the count"
+    )]
     TooManyRelations {
         /// The bound.
         most: usize,
     },
     /// The slot decodes two-phase transactions at their PREPARE.
     #[error(
-        "prepared transaction {gid:?} at {start}: slot has two_phase on, expected off; make the \
-         slot anew without it (from Postgres 18: ALTER_REPLICATION_SLOT ... (TWO_PHASE false))"
+        "prepared transaction {gid:?} at {start}: slot has two_phase on, expected off; recreate \
+         the slot without it (from Postgres 18: ALTER_REPLICATION_SLOT ... (TWO_PHASE false))"
     )]
     TwoPhase {
         /// Name of the transaction.

@@ -141,10 +141,16 @@ impl Partitions {
             }
         }
         let removed: Vec<String> = before.values().map(|it| it.name.to_string()).collect();
-        let resend = "request a snapshot of the table, with the bounds of these in --where";
+        let resend =
+            "request a snapshot of the table, with the bounds of these partitions in --where";
         let delete = "consumers that mirror the table must delete those rows themselves";
         let events = [
-            ("partition_attached", attached, "were attached without a change for any row", resend),
+            (
+                "partition_attached",
+                attached,
+                "were attached, and their existing rows were not sent",
+                resend,
+            ),
             ("partition_removed", removed, "were detached or dropped without a DELETE", delete),
             (
                 "partition_truncated",

@@ -263,8 +263,13 @@ impl Setup {
             _ => Level::Info,
         };
         let fix = "put its .history file back into pg_wal";
-        let finding =
-            Finding::new(level, "timeline_history", found, "where earlier timelines ended", fix);
+        let finding = Finding::new(
+            level,
+            "timeline_history",
+            found,
+            "a history that shows where earlier timelines ended",
+            fix,
+        );
         self.note([finding])?;
         self.compare()
     }
@@ -579,6 +584,6 @@ impl Setup {
 }
 
 fn unexpected_answer(error: PgWireError) -> Finding {
-    let fix = "connect to Postgres itself, without a pooler between";
+    let fix = "connect directly to Postgres, not through a connection pooler";
     Finding::refusal("unexpected_answer", error.to_string(), "", fix)
 }

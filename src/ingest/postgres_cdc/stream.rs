@@ -236,7 +236,7 @@ impl Stream {
                 Ok(Item::Keepalive { wal_end, reply_requested })
             }
             Replication::Data { .. } if self.has_more() => {
-                Err(self.misplaced("a message", "the rest of the one before it"))
+                Err(self.misplaced("a message", "the rest of the previous message"))
             }
             Replication::Data { start, data, .. } => match self.options.decoder {
                 Decoder::PgOutput => self.pgoutput(start, data),
@@ -260,9 +260,10 @@ impl Stream {
         let aborted = answer.first().and_then(|rows| rows.rows.iter().map(subxid).collect());
         match aborted.filter(|aborted: &Vec<u32>| !aborted.contains(&xid)) {
             Some(aborted) => Ok(replay.answer(&aborted)?),
-            None => {
-                Err(self.misplaced("an answer about aborts", "that of the server that streams"))
-            }
+            None => Err(self.misplaced(
+                "a list of aborted subtransactions",
+                "a list from the server that sends the stream",
+            )),
         }
     }
 
@@ -350,7 +351,7 @@ impl Stream {
             }
             Message::Origin { .. } => {}
             Message::StreamStart { xid, .. } => {
-                self.between("a piece of a transaction")?;
+                self.between("a block of a streamed transaction")?;
                 self.spool.begin(xid)?;
                 (self.inside, self.commit_time_us) = (Inside::Piece { xid }, None);
             }
@@ -373,7 +374,7 @@ impl Stream {
             | Message::StreamPrepare(prepared) => {
                 return Err(StreamError::TwoPhase { gid: prepared.gid.to_owned(), start });
             }
-            _ => return Err(self.misplaced("a message", "one that can stand here")),
+            _ => return Err(self.misplaced("a message", "a message type that is valid here")),
         }
         Ok(Item::Nothing)
     }
@@ -399,7 +400,7 @@ impl Stream {
             Some(b'M') => self.counters.logical_messages += 1,
             Some(b'Y') => return self.rare(start, decode(start, data, true)?),
             Some(b'O') => {}
-            _ => return Err(self.misplaced("a message", "a change inside a piece")),
+            _ => return Err(self.misplaced("a message", "a change inside a streamed block")),
         }
         Ok(Item::Nothing)
     }
@@ -430,7 +431,7 @@ impl Stream {
                 self.relations.learn(&relation, self.options.binary)?;
                 return Ok(Item::Nothing);
             }
-            _ => return Err(self.misplaced("a message", "a change inside a piece")),
+            _ => return Err(self.misplaced("a message", "a change inside a streamed block")),
         };
         if xid.is_some_and(|xid| replay.is_aborted(xid)) {
             return Ok(Item::Nothing);
@@ -531,8 +532,8 @@ impl Stream {
         let during = match self.inside {
             Inside::Nothing => "between transactions",
             Inside::Transaction(_) => "inside a transaction",
-            Inside::Piece { .. } => "inside a piece of a transaction",
-            Inside::Lines { .. } => "inside a transaction of lines",
+            Inside::Piece { .. } => "inside a block of a streamed transaction",
+            Inside::Lines { .. } => "inside a test_decoding transaction",
         };
         StreamError::Misplaced { seen, during, expected }
     }

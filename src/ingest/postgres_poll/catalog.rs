@@ -294,7 +294,7 @@ impl Layout {
                 Some(refusal("tracking_order", found, "a column that increases", &fix))
             }
             _ if plan.is_destructive() && (!facts.is("is_table") || facts.is("is_standby")) => {
-                let found = format!("{table} is no table, or its server is a standby");
+                let found = format!("{table} is not a table, or its server is a standby");
                 let fix = "remove delete_after_read and processed_column, or name another table";
                 Some(refusal("not_writable", found, "a table on a primary", fix))
             }
@@ -338,7 +338,9 @@ impl Layout {
                  never read",
                 tracking.name()
             );
-            let fix = format!("unless its writers do, {INCREASING}, or {NO_CURSOR}");
+            let fix = format!(
+                "unless the application writes increasing values, {INCREASING}, or {NO_CURSOR}"
+            );
             warn("tracking_order", found, fix);
         }
         let is_unreadable = tracking.get("readable_sequence").is_none();
@@ -359,7 +361,8 @@ impl Layout {
         let is_unique = self.key.iter().any(|column| column.is("is_unique"));
         if let Some(name) = plan.primary_key_column.as_ref().filter(|_| !is_unique) {
             let found = format!("{name:?} of {table} has no unique index");
-            let fix = "rows that share it and their tracking value stop the table; make it unique";
+            let fix = "make it unique: polling of the table stops if two rows have the same key \
+                and tracking value";
             warn("key_not_unique", found, fix.into());
         }
         let generated = self.columns.iter().filter(|it| self.leaves_out(plan, it));
@@ -470,7 +473,12 @@ fn primary_key(
         _ => {
             let found = format!("{table} has no primary key of 1 to {MAX_KEY_COLUMNS} columns");
             let fix = "add one, or name a unique column in primary_key_column";
-            Err(refusal("no_primary_key", found, "a key that orders rows which tie", fix))
+            Err(refusal(
+                "no_primary_key",
+                found,
+                "a key that orders rows with equal tracking values",
+                fix,
+            ))
         }
     }
 }

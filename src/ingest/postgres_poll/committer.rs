@@ -64,7 +64,10 @@ impl Committer {
                 (None, _) => {}
                 (Some(_), None) if is_reading && table.error.is_none() => return,
                 (Some(_), None) => {
-                    let error = format!("rows of {} wait until it can be read", table.name);
+                    let error = format!(
+                        "rows of {} cannot be deleted or marked until the table can be read",
+                        table.name
+                    );
                     round.error.get_or_insert(error);
                 }
                 (Some(_), Some(_)) if !self.session.is_up() => {

@@ -53,7 +53,7 @@ fn a_length_past_the_end_says_where_and_by_how_much() {
     let printed = decode(&data, false).unwrap_err().to_string();
     assert_eq!(
         printed,
-        "pgoutput message 'I' of 16 bytes, at byte 13: column is cut: need 9 bytes, have 3"
+        "pgoutput message 'I' of 16 bytes, at byte 13: column is truncated: need 9 bytes, have 3"
     );
 }
 
@@ -85,7 +85,7 @@ fn as_many_columns_as_the_count_can_say_take_no_memory() {
 #[test]
 fn what_no_version_sends_is_refused_by_name() {
     for (data, what) in [
-        (&b""[..], "tag is cut"),
+        (&b""[..], "tag is truncated"),
         (b"Z", "tag: saw 'Z'"),
         (b"\xff", "tag: saw 0xff"),
         (b"I\0\0\0\x07X\0\0", "kind of tuple: saw 'X', expected 'N'"),

@@ -179,8 +179,8 @@ impl Nodes {
             String::new()
         };
         format!(
-            "{nodes} nodes say what the destination holds, {majority} of {count} are a \
-             majority{few}{silent}"
+            "{nodes} nodes reported the state of the destination, and a majority needs {majority} \
+             of {count}{few}{silent}"
         )
     }
 }
@@ -298,7 +298,7 @@ mod tests {
         assert_eq!((five.majority(), sets(&five)), (3, vec![]), "of five, two in sight");
         let heard = |nodes, answers| Heard { nodes, answers };
         let few = five.too_few(heard(0, 0), "");
-        assert!(few.contains("3 of 5 are a majority; 1 configured and 2"), "{few}");
+        assert!(few.contains("a majority needs 3 of 5; 1 configured and 2"), "{few}");
         assert!(some.too_few(heard(1, 1), "").contains("name every node"));
         assert!(!all.too_few(heard(1, 1), "").contains("; name"));
         assert!(all.too_few(heard(1, 2), "").contains("2 addresses answered"));

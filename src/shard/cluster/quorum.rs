@@ -97,7 +97,7 @@ impl EndOffsetQuery {
             // A message exists, and the previous poll reported offset 0 as the last one.
             (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
             (_, Err(failure)) => Some(Err(Silence::Mute(failure.to_string()))),
-            (_, Ok(_)) => Some(Err(Silence::Mute("another kind of reply".into()))),
+            (_, Ok(_)) => Some(Err(Silence::Mute("unexpected reply type".into()))),
         }
     }
 

@@ -295,9 +295,9 @@ impl Link {
         }
         self.close().await;
         (self.unreachable, self.node) = (Some(node.clone()), None);
-        let why = "names other nodes than the node that named it as the leader: it belongs to \
-                   another cluster; correct what the nodes advertise, or name every node in \
-                   addresses";
+        let why = "reports other cluster members than the node that named it as the leader: it \
+            belongs to another cluster; correct what the nodes advertise, or name every node in \
+            addresses";
         Err(RequestError::Unreachable(ConnError::Dial {
             address: node.to_string(),
             why: why.into(),

@@ -121,7 +121,10 @@ fn run<D: Decider>(
     let cpu = start.cpu.filter(|cpu| match pin::pin(*cpu) {
         Ok(()) => true,
         Err(error) => {
-            tracing::warn!(shard = start.shard, cpu, %error, "not pinned");
+            tracing::warn!(
+                shard = start.shard, cpu, %error,
+                "the shard could not be pinned to its CPU"
+            );
             false
         }
     });
@@ -419,7 +422,10 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             if let Some(was_failing) = cache {
                 let error = std::mem::replace(&mut result, Ok(())).err();
                 if let (false, Some(error)) = (was_failing.replace(error.is_some()), error) {
-                    tracing::warn!(%source, %error, "the cache of the shared state is not written");
+                    tracing::warn!(
+                        %source, %error,
+                        "the local cache of the shared state cannot be written"
+                    );
                 }
             }
             saving.set(saving.get() - 1);

@@ -177,8 +177,8 @@ pub(super) fn handle_silence(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     parts.bad.retractions.add(first);
     parts.bad.ignored = Tally::default();
     let detail = format!(
-        "the destination answers neither the message at upstream offset {first} nor the one after \
-         the gap, so nothing is skipped"
+        "the destination acks neither the message at upstream offset {first} nor the one after the \
+         gap, so nothing is skipped"
     );
     note(parts, ctx, &detail);
     parts.report(ctx, reason::UNANSWERED, detail);

@@ -279,7 +279,8 @@ impl Comparison {
         let (now, shown) = (ctx.now.mono, first.map_or(0, |first| log_end.saturating_sub(first)));
         if let Some(asked) = asked.filter(|_| parts.history.messages() > shown) {
             if now.since(parts.history.short_since(now)) < parts.plan.reset_grace {
-                let detail = "upstream shows nothing to compare, and fewer messages than it counts";
+                let detail =
+                    "upstream returns no message to compare, and fewer messages than it reports";
                 return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());
             }
             if first.is_some() {
@@ -316,7 +317,7 @@ impl Comparison {
     fn upstream_is_short(&self, parts: &mut Parts, ctx: &Ctx<'_>, log_end: u64) -> Flow<Verdict> {
         let since = parts.history.short_since(ctx.now.mono);
         let detail = format!(
-            "the upstream log ends at offset {log_end}, copied were messages up to {}",
+            "the upstream log ends at offset {log_end}, but messages were copied up to {}",
             self.position
         );
         let (reason, detail) = parts.history.explain_lag(ctx, since, detail);
@@ -335,7 +336,8 @@ impl Comparison {
     /// Retention has removed the upstream messages, so the saved fingerprint stands in for them.
     fn compare_with_saved(&self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Verdict {
         let Some((at, saved)) = saved_copy(&parts.ledger).filter(|(at, _)| *at < self.end) else {
-            let detail = "nothing is left to compare; the saved distance decides";
+            let detail =
+                "no message is left to compare; the mirror relies on the saved offset mapping";
             parts.ledger.error(format!("{}: {detail}", parts.topic.upstream));
             return Verdict::Equal(None);
         };
@@ -353,7 +355,8 @@ impl Comparison {
             return self.saved_verdict(at, fingerprint(&seen) == saved);
         }
         parts.ledger.error(
-            "retention removed what could be compared on both sides; the saved distance decides",
+            "retention removed what could be compared on both sides; the mirror relies on the \
+             saved offset mapping",
         );
         Verdict::Equal(None)
     }

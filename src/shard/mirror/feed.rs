@@ -158,14 +158,18 @@ impl Feed {
             return;
         }
         if let Some(until) = parts.settles_at(ctx) {
-            parts.report(ctx, reason::SETTLING, "a send of a lost connection may still arrive");
+            parts.report(
+                ctx,
+                reason::SETTLING,
+                "a send on a lost connection may still reach the destination",
+            );
             ctx.wake(Some(until));
         } else if self.resume.needs_slot(parts) && !parts.buffers.has_slot() {
-            parts.report(ctx, reason::RESUMING, "waits for the slot for large messages");
+            parts.report(ctx, reason::RESUMING, "waiting for the buffer for large messages");
             parts.buffers.request_slot(ctx);
             self.stage = Stage::WaitingForSlot;
         } else if !parts.buffers.borrow_for_query(ctx) {
-            let detail = "waits for its turn: other partitions of this shard are being compared";
+            let detail = "waiting while other partitions of this shard are being compared";
             parts.report(ctx, reason::RESUMING, detail);
             self.stage = Stage::Queued(asked_at);
         } else {

@@ -155,7 +155,9 @@ impl GapDetector {
         let (cursor, counted) = (parts.reader.cursor(), parts.history.messages());
         let why = match earliest {
             Some(earliest) if earliest > cursor => return self.expired(parts, ctx, earliest),
-            None if counted > 0 => format!("no message in a partition that counts {counted}"),
+            None if counted > 0 => {
+                format!("a poll returned no message, but the partition reports {counted}")
+            }
             // No message is left, so the log begins where it ends.
             None if found > cursor && end == found => return self.expired(parts, ctx, found),
             // Retention has removed only the message that proves the history.

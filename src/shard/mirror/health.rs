@@ -68,7 +68,8 @@ impl Health {
         let is_running = *status == Status::Running;
         let quiet = self.pending.map_or(Duration::ZERO, |(_, since)| now.mono.since(since));
         if is_running && self.failures >= plan.commit_failure_threshold {
-            let detail = format!("{} tries in a row moved nothing: {error}", self.failures);
+            let detail =
+                format!("{} consecutive attempts made no progress: {error}", self.failures);
             condition(reason::STALLED, detail, now)
         } else if (is_running || *status == Status::Starting) && quiet > plan.degraded_after {
             let micros = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);
@@ -79,7 +80,8 @@ impl Health {
                 _ if detail.is_empty() => format!(": {reason}"),
                 _ => format!(": {reason}, {detail}"),
             };
-            let detail = format!("pending work has not moved for {} s{why}", quiet.as_secs());
+            let detail =
+                format!("the partition has made no progress for {} s{why}", quiet.as_secs());
             Condition { since, ..condition(reason::STALLED, detail, now) }
         } else {
             self.condition.clone()

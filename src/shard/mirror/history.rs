@@ -159,7 +159,7 @@ impl History {
             return (reason::WAITING_UPSTREAM, detail);
         }
         let node = ctx.conns.slot(self.conn).address();
-        let why = "is one of several nodes and may lag, so this alone decides nothing";
+        let why = "is one of several nodes and may lag, so its reply alone is not conclusive";
         let is_recent = ctx.now.mono.since(since) < self.plan.reset_grace;
         let reason = if is_recent { reason::WAITING_UPSTREAM } else { reason::UPSTREAM_BEHIND };
         (reason, format!("{detail}; {node} {why}"))

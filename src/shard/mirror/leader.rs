@@ -144,7 +144,7 @@ impl Leader {
         self.hops = 0;
         let here = ctx.conns.slot(self.conn).address();
         let detail = format!(
-            "{here} was reached after {MOST_HOPS} moves from node to node, and still another one, \
+            "{here} was reached after {MOST_HOPS} redirects between nodes, and yet another node, \
              {address}, {why}"
         );
         Transition::Hold(reason::NOT_ACCEPTED, detail)

@@ -226,7 +226,8 @@ impl QuorumRead {
             _ => None,
         });
         let too_few = nodes.too_few(heard, &silent.take(NAMED).collect::<String>());
-        let absent = self.absent.as_ref().map(|it| format!("{it}, as far as was heard; "));
+        let absent =
+            self.absent.as_ref().map(|it| format!("{it}, according to the nodes that answered; "));
         hold(reason::DESTINATION_NOT_READY, absent.unwrap_or_default() + &too_few)
     }
 }

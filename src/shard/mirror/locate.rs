@@ -55,8 +55,8 @@ impl StartSearch {
         let is_foreign = end > 0 && !parts.is_balanced() && !is_known;
         if is_foreign && parts.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
-                "destination {} partition {} already ends at offset {end} and nothing is known \
-                 of how its messages came there",
+                "destination {} partition {} already ends at offset {end} and no saved position \
+                 accounts for its messages",
                 parts.topic.downstream, parts.partition
             );
             return fail(reason::NONEMPTY_DESTINATION, detail);
@@ -135,8 +135,10 @@ impl StartSearch {
                 return Ok(Some(start));
             }
             let first = describe_offset(first);
-            let detail =
-                format!("the upstream log begins at {start} by one poll, and another got {first}");
+            let detail = format!(
+                "the upstream log begins at {start} according to one poll, but another poll \
+                 returned {first}"
+            );
             return hold(reason::WAITING_UPSTREAM, detail);
         }
         let start = if is_latest { records.last().map(Record::next_offset) } else { first };
@@ -178,7 +180,7 @@ fn check_fixed(
         let may_be_starting =
             is_short && now.since(parts.history.short_since(now)) < parts.plan.reset_grace;
         if may_be_starting || parts.history.messages() > 0 {
-            let detail = "the upstream log answers no message although it had some";
+            let detail = "the upstream log returns no message although it had some";
             return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());
         }
         return Ok(if is_short { 0 } else { fixed.offset });
@@ -217,7 +219,7 @@ fn start_of_empty_log(parts: &mut Parts, ctx: &Ctx<'_>, log_end: u64) -> Flow<u6
         let is_latest = initial_offset(parts) == InitialOffset::Latest && log_end > 0;
         if is_recent || (counts_some && !is_latest) {
             let detail =
-                "the upstream log answers no message although it has some; it may be starting";
+                "the upstream log returns no message although it is not empty; it may be starting";
             return parts.recheck(ctx, reason::WAITING_UPSTREAM, detail.into());
         }
     }

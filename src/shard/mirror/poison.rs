@@ -88,15 +88,15 @@ pub(super) fn judge(parts: &mut Parts, ctx: &mut Ctx<'_>, position: u64) -> Flow
         Suspicion::None | Suspicion::Halved(_) => Ok(()),
         Suspicion::Message(offset) => {
             let detail = format!(
-                "the destination never takes the message at upstream offset {offset}: sent \
-                 {UNKNOWNS_UNTIL_HALVED} times without an answer, while others were taken"
+                "the destination does not ack the message at upstream offset {offset}: it was sent \
+                 {UNKNOWNS_UNTIL_HALVED} times without a reply, while other messages were acked"
             );
             bad_record::condemn(parts, offset, Cause::Unanswered, detail)
         }
         Suspicion::Outage(offset) => {
             let detail = format!(
-                "the destination answers reads, but no send of the message at upstream offset \
-                 {offset}, and took no other one since"
+                "the destination answers reads, but has not acked the message at upstream offset \
+                 {offset} or any other message since"
             );
             parts.ledger.error(detail.clone());
             parts.report(ctx, reason::UNANSWERED, detail);

@@ -82,7 +82,7 @@ impl Poller {
         if self.wait.is_starved() {
             return Some("room in max_buffered_bytes");
         }
-        self.needs_slot.then_some("the slot for large messages")
+        self.needs_slot.then_some("the buffer for large messages")
     }
 
     /// What the feed waits for, if it has a backlog and no limit or fault holds it.
@@ -271,7 +271,7 @@ impl Poller {
         (self.is_looking_up, self.asked_at) = (false, None);
         if let Some(seen) = parts.history.check_age(ctx, &parts.ledger, info)? {
             let detail = format!(
-                "upstream topic {} was created at {}, it was the one created at {}",
+                "upstream topic {} was created at {}, expected the topic created at {}",
                 parts.topic.upstream,
                 UnixMicros(seen),
                 UnixMicros(parts.ledger.entry().upstream_created_at)
@@ -308,7 +308,9 @@ impl Poller {
         let outcome = if answered == asked {
             parts.reader.handle_reply(ctx.now.mono, polled, ctx.conns.scanned.take())
         } else {
-            Outcome::Wrong(format!("asked partition {asked}, partition {answered} answered"))
+            Outcome::Wrong(format!(
+                "polled partition {asked}, but the reply is for partition {answered}"
+            ))
         };
         let has_records = matches!(outcome, Outcome::Records(_));
         if !has_records {

@@ -208,7 +208,7 @@ impl Resume {
             }
             (_, Err(failure), _) => self.handle_failure(parts, purpose, failure),
             (_, Ok(_), _) => {
-                let failure = Failure::Malformed("another kind of reply".into());
+                let failure = Failure::Malformed("unexpected reply type".into());
                 self.handle_failure(parts, purpose, &failure)
             }
         }
@@ -409,8 +409,8 @@ impl Resume {
         }
         if end > known && parts.ledger.is_clean() {
             let detail = format!(
-                "the destination ends at offset {end}, but an orderly stop left it at {known}: \
-                 somebody else wrote there, or the state file is an old one that was put back"
+                "the destination ends at offset {end}, but it ended at {known} at the last clean \
+                 shutdown: another producer wrote to it, or an old state file was restored"
             );
             return self.diverged(parts, ctx, detail, end);
         }
@@ -459,7 +459,8 @@ impl Resume {
             return Ok(());
         }
         let detail = format!(
-            "the destination ends at offset {end}; acked were {known}, the topic counts {}",
+            "the destination ends at offset {end}, but it acked messages up to {known}; the topic \
+             reports {} messages",
             self.messages
         );
         parts.recheck(ctx, reason::DESTINATION_NOT_READY, detail)

@@ -73,7 +73,8 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
             parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
         }
         Err(offset) => {
-            let detail = format!("the message at upstream offset {offset} fits no frame");
+            let detail =
+                format!("the message at upstream offset {offset} exceeds the maximum frame size");
             ctx.wake(Some(now));
             return bad_record::condemn(parts, offset, Cause::TooLarge, detail);
         }
@@ -140,15 +141,15 @@ fn handle_ack(parts: &mut Parts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) ->
             Err(Transition::Restart)
         }
         Ack::Diverged { expected, confirmed: 0 } => Err(Transition::Emptied(format!(
-            "destination {} partition {} was purged: it gave offset 0, expected was {expected}",
+            "destination {} partition {} was purged: it assigned offset 0, expected {expected}",
             parts.topic.downstream, parts.partition
         ))),
         Ack::Diverged { expected, confirmed } => {
-            let seen = format!("the destination gave offset {confirmed}, expected was {expected}");
+            let seen = format!("the destination assigned offset {confirmed}, expected {expected}");
             Err(if confirmed > expected {
-                Transition::Skipped(format!("{seen}: somebody else writes there"))
+                Transition::Skipped(format!("{seen}: another producer writes to it"))
             } else {
-                Transition::Diverged(format!("{seen}: it lost messages below our batch"))
+                Transition::Diverged(format!("{seen}: it lost messages that preceded this batch"))
             })
         }
     }
@@ -176,8 +177,8 @@ pub(super) fn check_end(parts: &Parts, end: u64) -> Flow {
     match parts.ledger.known_end().filter(|_| parts.writer.is_empty()) {
         Some(known) if end > known && parts.ledger.sole_message().is_none() => {
             Err(Transition::Skipped(format!(
-                "the destination ends at offset {end}, expected was {known}: somebody else writes \
-                 there, or a former owner has sent after its lease"
+                "the destination ends at offset {end}, expected {known}: another producer writes \
+                 to it, or a former owner sent after its lease expired"
             )))
         }
         _ => Ok(()),
@@ -190,14 +191,14 @@ fn check_order(parts: &Parts, found: u64) -> Flow {
     if found == position {
         return Ok(());
     }
-    let detail = format!("upstream offset {found} came up, the next one to copy is {position}");
+    let detail = format!("the next batch begins at upstream offset {found}, expected {position}");
     fail(reason::OUT_OF_ORDER, detail)
 }
 
 fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let error = ServerError { code };
     if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
-        return unanswered(parts, ctx, "the server says so (57)");
+        return unanswered(parts, ctx, "the server could not confirm the commit (57)");
     }
     if error.is_not_accepted() || error.is_unknown_outcome() {
         return not_accepted(parts, ctx);
@@ -215,9 +216,10 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
             let lacking = Right::Send.lacking(&name.stream, &name.topic);
             hold(reason::UNAUTHORIZED, format!("sending to the destination: {lacking}"))
         }
-        _ if error.needs_lookup() => {
-            hold(reason::WAITING_DESTINATION, format!("the destination is not there (code {code})"))
-        }
+        _ if error.needs_lookup() => hold(
+            reason::WAITING_DESTINATION,
+            format!("the destination was not found (code {code})"),
+        ),
         _ => {
             let last = next.saturating_sub(1);
             let what = format!("upstream offsets {first} to {last} with {error}");

@@ -35,7 +35,7 @@ pub(super) fn with_loss(detail: String, end: u64, known: u64) -> String {
     if end >= known || detail.contains(ACKED_LOST) {
         return detail;
     }
-    format!("{detail}{ACKED_LOST}the destination ends at offset {end}, acked were {known}")
+    format!("{detail}{ACKED_LOST}the destination ends at offset {end}, expected {known}")
 }
 
 /// The reason of a divergence with this detail.

@@ -225,7 +225,8 @@ impl Search {
         self.end = end_of_last_poll(polled, records);
         if self.end == 0 && self.counted.destination > 0 {
             let counted = self.counted.destination;
-            return self.again(format!("no message in a partition that counts {counted}"));
+            return self
+                .again(format!("a poll returned no message, but the partition reports {counted}"));
         }
         if records.is_empty() && self.counted.destination > 0 {
             return self.search_below(Side::Destination, self.end);
@@ -298,7 +299,8 @@ impl Search {
         self.upstream_end = end_of_last_poll(polled, records);
         if self.upstream_end == 0 && self.counted.upstream > 0 {
             let counted = self.counted.upstream;
-            return self.again(format!("no message in a partition that counts {counted}"));
+            return self
+                .again(format!("a poll returned no message, but the partition reports {counted}"));
         }
         if records.is_empty() && self.counted.upstream > 0 {
             return self.search_below(Side::Upstream, self.upstream_end);

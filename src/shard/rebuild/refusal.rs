@@ -23,7 +23,7 @@ pub enum Refusal {
     /// Both sides agree up to an offset and hold different messages after it.
     #[error(
         "both sides agree up to upstream offset {}; the {surplus} messages that the destination \
-         has behind that, up to its end at offset {end}, are not upstream",
+         has after that, up to its end at offset {end}, are not upstream",
         .position - 1
     )]
     Forked {
@@ -52,8 +52,8 @@ pub enum Refusal {
     },
     /// The tail occurs at more than one place upstream.
     #[error(
-        "the destination, which ends at offset {end}, could belong to two places upstream: \
-         behind offset {} ({} equal messages) and behind offset {} ({} equal messages)",
+        "the destination, which ends at offset {end}, matches two places upstream: after offset {} \
+         ({} equal messages) and after offset {} ({} equal messages)",
         .first.offset, .first.compared, .second.offset, .second.compared
     )]
     TwoPlaces {
@@ -66,8 +66,8 @@ pub enum Refusal {
     },
     /// One place, but with too few equal messages.
     #[error(
-        "only {} messages can be compared, at least {COMPARE_LEAST} decide; they put the \
-         destination, which ends at offset {end}, behind upstream offset {}",
+        "only {} messages can be compared, and at least {COMPARE_LEAST} are required; they match \
+         the destination, which ends at offset {end}, up to upstream offset {}",
         .place.compared, .place.offset
     )]
     TooFew {
@@ -77,7 +77,7 @@ pub enum Refusal {
         place: Place,
     },
     /// The operator's offset is past the upstream end.
-    #[error("upstream offset {position} lies behind the end of the upstream log, {upstream_end}")]
+    #[error("upstream offset {position} is beyond the end of the upstream log, {upstream_end}")]
     BehindEnd {
         /// Named by the operator.
         position: u64,
@@ -99,8 +99,8 @@ impl Refusal {
     pub fn advice(&self) -> String {
         match self {
             Refusal::Nowhere { nearest: Some(near), .. } => format!(
-                "compare both sides there; if the copy goes on behind upstream offset {}, say so \
-                 with --accept-tail {}",
+                "compare both sides there; if the copy should continue after upstream offset {}, \
+                 confirm that with --accept-tail {}",
                 near.offset,
                 near.offset + 1
             ),
@@ -116,11 +116,11 @@ impl Refusal {
             }
             Refusal::Forked { position, .. } => format!(
                 "if upstream lost its last messages in a crash, or others wrote to the \
-                 destination, go on there with --accept-tail {position}: what upstream has from \
-                 there on comes behind what the destination holds, and nothing is copied twice"
+                 destination, continue with --accept-tail {position}: upstream's messages from \
+                 that offset on are appended to the destination, and nothing is copied twice"
             ),
             Refusal::Mingled { position, .. } => format!(
-                "stop whoever else writes there, and go on behind what was copied with \
+                "stop the other producer, and continue after the copied messages with \
                  --accept-tail {position}"
             ),
             Refusal::TwoPlaces { first, second, .. } => format!(
@@ -130,7 +130,10 @@ impl Refusal {
                 second.offset + 1
             ),
             Refusal::TooFew { place, .. } => {
-                format!("if that is the place, say so with --accept-tail {}", place.offset + 1)
+                format!(
+                    "if that offset is correct, confirm it with --accept-tail {}",
+                    place.offset + 1
+                )
             }
             Refusal::BehindEnd { upstream_end, .. } => {
                 format!("name an offset up to {upstream_end}")
@@ -159,7 +162,7 @@ fn nowhere(end: u64, tail: u64, first: u64, upstream_end: u64) -> String {
         );
     }
     format!(
-        "the last {tail} messages of the destination, which ends at offset {end}, stand nowhere \
+        "the last {tail} messages of the destination, which ends at offset {end}, were not found \
          in the upstream log, which begins at {first} and ends at {upstream_end}"
     )
 }

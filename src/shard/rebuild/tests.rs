@@ -187,7 +187,7 @@ fn two_places_are_both_named() {
     let refusal = refusal(search(&up, &down));
     let Refusal::TwoPlaces { first, second, .. } = &refusal else { panic!("{refusal}") };
     assert_eq!((first.offset, second.offset), (19, 69));
-    assert!(refusal.to_string().contains("behind offset 19"), "{refusal}");
+    assert!(refusal.to_string().contains("after offset 19"), "{refusal}");
     let advice = refusal.advice();
     assert!(advice.contains("--accept-tail 20 or --accept-tail 70"), "{advice}");
 }

@@ -127,7 +127,7 @@ fn a_source_that_cannot_start_is_left_to_others_and_a_cache_that_fails_stops_not
     rig.fleet.until_reason(&[1], SOURCE, "start_failed");
     (0..4).for_each(|partition| append(&rig, partition));
     rig.copied();
-    first.says("the cache of the shared state is not written");
+    first.says("the local cache of the shared state cannot be written");
     eventually(limit(), "a running source", || when(first.status()?["daemon"]["ready"] == true));
     let (code, text) = run(&rig.fleet, 1, &["restart", SOURCE]);
     assert!(code != 0 && text.contains("has not started"), "{text}");

@@ -159,7 +159,7 @@ fn each_path_of_a_listener_has_its_own_token_and_signature() {
     let shown = ["/status", "/metrics", "/connectors"].map(|path| daemon.get(path).unwrap().1);
     assert!(shown[1].contains("requests_total{source=\"github\",status=\"401\"} 6\n"));
     daemon.terminate();
-    assert!(!(shown.concat() + &daemon.says("stopped in order")).contains("hunter"));
+    assert!(!(shown.concat() + &daemon.says("stopped cleanly")).contains("hunter"));
 }
 
 #[test]

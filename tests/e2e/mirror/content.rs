@@ -208,7 +208,7 @@ fn a_message_the_destination_never_takes_stops_its_partition_alone() {
         daemon.feed(&rig.topic, 0).filter(|feed| feed["reason"] == "bad_record")
     });
     assert_eq!(feed["status"], "Error");
-    assert!(text(&feed["detail"]).contains("never takes the message"), "{feed:#}");
+    assert!(text(&feed["detail"]).contains("does not ack the message"), "{feed:#}");
     assert_eq!(rig.down_end(0), 0);
     rig.write(1, written..written + 10);
     rig.ends_at(&mut daemon, 1, written + 10);

@@ -25,8 +25,8 @@ enum Damage {
 
 const DAMAGES: [(Damage, &str); 7] = [
     (Damage::Empty, "the file is empty"),
-    (Damage::Cut, "cut: "),
-    (Damage::Longer, "longer than it says"),
+    (Damage::Cut, "truncated: "),
+    (Damage::Longer, "longer than its header declares"),
     (Damage::FlippedBit, "body checksum"),
     (Damage::NewerVersion, "format version 8, this program reads versions 1 to 7"),
     (Damage::OtherIdentity, "\"other\""),
@@ -235,7 +235,7 @@ fn a_restart_of_a_source_whose_state_cannot_be_read_is_refused_with_what_to_do()
     rig.source_reason(&mut daemon, "state_unreadable");
     let (code, body) = daemon.order("/sources/mirror/restart").expect("an answer");
     assert_eq!(code, 409, "{body}");
-    for words in ["cut: ", "tidegate state rebuild", "when the daemon starts"] {
+    for words in ["truncated: ", "tidegate state rebuild", "when the daemon starts"] {
         assert!(body.contains(words), "{words:?}: {body}");
     }
     assert_eq!(daemon.order("/sources/other/restart").expect("an answer").0, 200);

@@ -114,9 +114,9 @@ fn several_partitions_go_on_where_one_command_says_each_by_its_own_offset() {
     let accept =
         |tails: &str| rig.rebuild(&["--topic", &topic, "--accept-tail", tails, "--yes", "--json"]);
     let refused = accept("80").exits(2).json();
-    assert!(text(&refused["error"]["message"]).contains("of which partition"), "{refused:#}");
+    assert!(text(&refused["error"]["message"]).contains("not name a partition"), "{refused:#}");
     let refused = rig.rebuild(&["--accept-tail", "0:80", "--yes", "--json"]).exits(2).json();
-    assert!(text(&refused["error"]["message"]).contains("of which topic"), "{refused:#}");
+    assert!(text(&refused["error"]["message"]).contains("needs a topic"), "{refused:#}");
     let report = accept("0:80,2:70").exits(0).json();
     let accepted = report["partitions"].as_array().expect("a list");
     let places: Vec<_> = accepted.iter().map(|it| (&it["partition"], &it["position"])).collect();
@@ -166,7 +166,7 @@ fn what_an_accepted_tail_skips_is_a_gap_record_and_what_it_repeats_a_repeat_reco
     assert!(compare_logs(&up, &down).is_exact());
 
     let ran = rig.accept(151).exits(1).json();
-    assert!(text(&ran["partitions"][0]["detail"]).contains("behind the end"), "{ran:#}");
+    assert!(text(&ran["partitions"][0]["detail"]).contains("beyond the end"), "{ran:#}");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn two_places_are_refused_and_both_are_named() {
     rig.write_all(0..30);
     rig.write(&*pair.down, 0, 0..30);
     let ran = rig.rebuild(&["--yes"]).exits(1);
-    assert!(ran.out.contains("behind offset 29"), "{}", ran.out);
+    assert!(ran.out.contains("after offset 29"), "{}", ran.out);
     assert!(ran.out.contains("--accept-tail 30 or --accept-tail 60"), "{}", ran.out);
     assert!(!rig.file().exists());
     rig.accept(30).exits(0);

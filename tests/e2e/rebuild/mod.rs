@@ -260,7 +260,7 @@ fn the_end_is_read_where_it_is_certain_in_a_cluster_of_several_nodes() {
             brokers.nodes[1].stop();
             brokers.nodes[2].stop();
             let ran = rig.rebuild(&["--yes"]).exits(4);
-            assert!(ran.err.contains("2 of 3 are a majority"), "{}", ran.err);
+            assert!(ran.err.contains("majority needs 2 of 3"), "{}", ran.err);
             assert!(!rig.file().exists(), "nothing was written");
             brokers.nodes[1].start().expect("its port");
             brokers.nodes[2].start().expect("its port");
@@ -415,7 +415,7 @@ fn a_state_file_of_an_earlier_stop_is_told_and_rebuilt() {
     fs::write(rig.file(), old.expect("a state file")).expect("written");
     let mut daemon = rig.start();
     let feed = rig.reason(&mut daemon, 0, "diverged");
-    assert!(text(&feed["detail"]).contains("the state file is an old one"), "{feed:#}");
+    assert!(text(&feed["detail"]).contains("an old state file was restored"), "{feed:#}");
     assert!(text(&feed["advice"]).contains("tidegate state rebuild"), "{feed:#}");
     daemon.stop();
     rig.rebuild(&["--yes"]).exits(0);

@@ -112,7 +112,8 @@ fn the_report_names_what_the_positions_do_not_cover() {
     rig.config = rig.config.clone().source("initial_offset", 4);
     rig.mirror().stop();
     rig.pair.down.purge(&rig.topic);
-    let except = "offsets before the start of the saved copy and what the tails show, nothing";
+    let except = "offsets before the start of the saved copy and the findings of the tail \
+                  comparison, nothing";
     rig.says(&CUTOVER, 1, &[except]);
 }
 

@@ -190,7 +190,7 @@ fn one_source_is_reset_and_rebuilt_while_the_other_runs() {
 
     rig.says(&REBUILD, 0, &["found"]);
     flows((up, &rig.topic), (down, &rig.topic));
-    rig.says(&["restart", "mirror", "--accept-gap"], 2, &["is no capture"]);
+    rig.says(&["restart", "mirror", "--accept-gap"], 2, &["is not a capture"]);
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn a_partition_without_agreement_needs_force_and_then_a_named_position() {
     rig.write(&*rig.pair.down, 1, 100..105);
     let report = rig.json(&FAILBACK, 1);
     assert_eq!([&report["result"], &report["obstacles"][0]["kind"]], ["refused", "no_agreement"]);
-    rig.says(&with(&FAILBACK, &["--force"]), 1, &["no daemon is seen", "from down to up"]);
+    rig.says(&with(&FAILBACK, &["--force"]), 1, &["no daemon is running", "from down to up"]);
 
     let mut daemon = rig.start();
     daemon.wait_for_reason(LIMIT, &rig.topic, 1, "nonempty_destination");

@@ -260,14 +260,14 @@ fn values_come_as_text_where_a_column_is_read_by_its_text() {
         let source = format!("{nowhere}binary = true\n{more}\n");
         assert!(!capture(&source).0.binary, "{by}");
         let line = 12;
-        warns(&source, line, "sources.shop.binary", &["next to", by, "come as text"]);
+        warns(&source, line, "sources.shop.binary", &["next to", by, "in text format"]);
     }
 }
 
 #[test]
 fn a_source_that_says_nowhere_is_refused() {
     let nowhere = BOUND.replace("stream = \"commerce\"\ntopic = \"changes\"\n", "");
-    refuses(&nowhere, 7, "sources.shop.stream", &["nothing says", "stream = ", "by_table"]);
+    refuses(&nowhere, 7, "sources.shop.stream", &["no destination", "stream = ", "by_table"]);
     let half = BOUND.replace("topic = \"changes\"\n", "");
     refuses(&half, 7, "sources.shop.topic", &["stream without topic"]);
     let empty = bound_and("[sources.shop.routing]\ntopic_columm = \"x\"");
@@ -424,12 +424,12 @@ fn dead_letters_need_a_topic() {
     let key = "sources.shop.routing.admission.dead_letter";
     let failure = "on_admission_failure = \"error\"";
     let without = changed(&[(failure, "on_admission_failure = \"dead_letter\"")]);
-    refuses(&without, 33, key, &["dead_letter\" without one", "stream = "]);
+    refuses(&without, 33, key, &["dead_letter\" without a dead_letter topic", "stream = "]);
     let unused = changed(&[(
         failure,
         "on_admission_failure = \"drop\"\ndead_letter = { stream = \"d\", topic = \"l\" }",
     )]);
-    refuses(&unused, 39, key, &["nothing goes to"]);
+    refuses(&unused, 39, key, &["is never used"]);
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn tables_are_names() {
 fn slots_and_envelopes_are_checked() {
     for slot in ["Shop", "a-b", "", &"x".repeat(64)] {
         let text = changed(&[("slot = \"tidegate_shop\"", &format!("slot = {slot:?}"))]);
-        refuses(&text, 12, "sources.shop.slot", &["no slot name", "a-z, 0-9 and '_'"]);
+        refuses(&text, 12, "sources.shop.slot", &["not a valid slot name", "a-z, 0-9 and '_'"]);
     }
     let key = |key: &str| format!("sources.shop.{key}");
     let later = changed(&[("\"record\"", "\"debezium\"")]);

@@ -55,7 +55,7 @@ fn a_feed_that_waits_for_the_slot_is_stalled() {
     w.run(65 * SECOND);
     let shown = w.feed(0).condition;
     assert_eq!(shown.reason, "stalled");
-    assert!(shown.detail.contains("slot for large messages"), "{}", shown.detail);
+    assert!(shown.detail.contains("buffer for large messages"), "{}", shown.detail);
 }
 
 #[test]

@@ -117,8 +117,8 @@ fn a_minority_says_nothing() {
     w.run(100 * SECOND);
     let feed = w.feed(0);
     assert_eq!(feed.condition.reason, "destination_not_ready", "{:?}", feed.condition);
-    assert!(feed.condition.detail.contains("1 nodes say"), "{}", feed.condition.detail);
-    assert!(feed.condition.detail.contains("2 of 3 are a majority"), "{}", feed.condition.detail);
+    assert!(feed.condition.detail.contains("1 nodes reported"), "{}", feed.condition.detail);
+    assert!(feed.condition.detail.contains("majority needs 2 of 3"), "{}", feed.condition.detail);
     assert_eq!((feed.counters.resets, feed.position), (0, 100));
     w.reach_node(2, true);
     goes_on(&mut w, 100);
@@ -236,7 +236,7 @@ fn nodes_that_point_at_each_other_end_after_three_hops_with_both_named() {
     w.until("given up", |w| w.feed(0).condition.reason == "not_accepted");
     let detail = w.feed(0).condition.detail;
     assert!(detail.contains("10.0.0.1:1") && detail.contains("10.0.0.2:1"), "{detail}");
-    assert!(detail.contains("after 3 moves"), "{detail}");
+    assert!(detail.contains("after 3 redirects"), "{detail}");
     assert_eq!(w.asked().primaries, 4, "each stop asks once");
     w.down.core.nodes().set_named(0, None);
     w.down.core.nodes().set_named(1, None);
@@ -387,7 +387,7 @@ fn configured_addresses_of_every_node_decide_once_a_majority_answers() {
     for routes in [true, false] {
         let mut w = behind_translation(&[0, 1, 2], routes);
         w.reach_node(1, false);
-        assert_undecided(&mut w, "2 of 3 are a majority");
+        assert_undecided(&mut w, "majority needs 2 of 3");
         w.reach_node(1, true);
         w.down.core.nodes().set_primary(Some(1));
         goes_on(&mut w, 100);
@@ -414,7 +414,7 @@ fn two_addresses_of_one_node_among_as_many_as_nodes_are_one_vote() {
             }
             w.plan = Arc::new(MirrorPlan { to: Arc::new(west), ..MirrorPlan::clone(&w.plan) });
             w.reach_node(1, false);
-            assert_undecided(&mut w, "2 of 3 are a majority");
+            assert_undecided(&mut w, "majority needs 2 of 3");
             let detail = w.feed(0).condition.detail;
             assert!(!translated || detail.contains("2 addresses answered"), "{detail}");
             w.reach_node(2, true);

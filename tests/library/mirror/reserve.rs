@@ -80,7 +80,7 @@ fn assert_equal(w: &mut World, partitions: u32) {
 
 fn waits(feed: &FeedSnapshot) -> bool {
     let condition = &feed.condition;
-    condition.reason == "resuming" && condition.detail.contains("waits for its turn")
+    condition.reason == "resuming" && condition.detail.contains("waiting while other")
 }
 
 /// Everything is copied, and nothing stays lent.

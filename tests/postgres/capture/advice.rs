@@ -251,7 +251,7 @@ fn accept_gap_applies_to_a_start_that_is_retried_and_not_to_a_later_one() {
 
 #[test]
 fn a_renamed_table() {
-    for words in ["to have its rows", "rename it back"] {
+    for words in ["to capture its rows", "rename it back"] {
         let stage = Stage::new(ORDERS, BOUND).after_one();
         stage.pg.sql("alter table orders rename to \"Sales\"; insert into \"Sales\" values (2)");
         let mut daemon = stage.recover(stage.start(), "table_renamed", words);

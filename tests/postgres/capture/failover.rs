@@ -165,7 +165,7 @@ fn a_capture_says_that_it_waits_for_a_standby_and_sends_nothing_ahead_of_it() {
     standby.launch();
     wait_for_table(&stage, &mut daemon);
     stage.running(&mut daemon, "shop");
-    assert!(!daemon.lines().iter().any(|line| line.contains("the server remarks")));
+    assert!(!daemon.lines().iter().any(|line| line.contains("notice from the server")));
     daemon.stop();
 }
 

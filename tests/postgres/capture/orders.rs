@@ -207,7 +207,7 @@ fn giving_up_a_batch_takes_the_stuck_position_and_moves_to_the_end_of_a_transact
         json!({"oldest": oldest, "through": through, "confirm": "shop"}).to_string()
     };
     let (code, text) = order_json(&stage, ABANDON, &body("0/1", "current"));
-    assert!(code == 409 && text.contains("nothing waits"), "{code} {text}");
+    assert!(code == 409 && text.contains("no batch is pending"), "{code} {text}");
     let mut session = stage.pg.session("postgres");
     session.sql("begin; insert into orders values (2, 'bad')");
     let inside = stage.insert_lsn();

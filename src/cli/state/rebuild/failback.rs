@@ -258,9 +258,12 @@ fn await_daemon(dir: &Path, key: &str, wanted: &Direction) -> Option<String> {
             return None;
         }
         if started.elapsed() > MEMBER_LIMIT {
-            return Some("the daemon has not followed yet; see `tidegate status`".to_owned());
+            return Some(
+                "the daemon has not applied the new direction yet; see `tidegate status`"
+                    .to_owned(),
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Some("no daemon is seen on this state_dir; the copy needs one that runs".to_owned())
+    Some("no daemon is running on this state_dir; start one to begin the copy".to_owned())
 }

@@ -192,7 +192,7 @@ fn with_links<T>(
     source: &MirrorPlan,
     work: impl AsyncFnOnce(&mut Links<'_>) -> Result<T, String>,
 ) -> Result<T, String> {
-    let failed = |error: io::Error| format!("no way to the clusters: {error}");
+    let failed = |error: io::Error| format!("cannot connect to the clusters: {error}");
     let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
     runtime.block_on(async {
         let resolver = ResolverThread::for_clusters(&config.access);
@@ -251,7 +251,7 @@ impl Links<'_> {
                 return Ok(());
             }
             let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
-                         the copy begin anew";
+                the copy start over";
             looked.push(missing(&topic.downstream, &source.to.key, to_do));
             return Ok(());
         };
@@ -469,7 +469,7 @@ impl Links<'_> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         match self.side(side).ask_within(&poll, limit).await? {
             Reply::Polled(polled) => Ok(polled),
-            _ => Err(RequestError::Failed(Failure::Malformed("another kind of reply".into()))),
+            _ => Err(RequestError::Failed(Failure::Malformed("unexpected reply type".into()))),
         }
     }
 
@@ -501,7 +501,7 @@ impl Links<'_> {
         let to = &self.source.to;
         let roster = match self.down.ask(&Request::ClusterMetadata).await {
             Ok(Reply::Cluster(roster)) => roster,
-            Ok(_) => return Err(format!("cluster {}: another kind of reply", to.key)),
+            Ok(_) => return Err(format!("cluster {}: unexpected reply type", to.key)),
             Err(error) if refusal(&error).is_some_and(|it| !it.is_passing()) => Vec::new(),
             Err(error) => return Err(self.explain(Side::Destination, error)),
         };

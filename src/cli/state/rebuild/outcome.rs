@@ -233,8 +233,8 @@ impl Outcome {
                 self.refuse(refusal);
                 self.candidates = vec![first];
                 self.advice = format!(
-                    "upstream was purged, recreated or written anew; if all that it holds is new \
-                     to the destination, copy it with --accept-tail {first}"
+                    "upstream was purged, recreated or rewritten; if all that it holds is new to \
+                     the destination, copy it with --accept-tail {first}"
                 );
                 return;
             }
@@ -305,7 +305,8 @@ impl Outcome {
         self.end = Some(0);
         let known = saved.and_then(|saved| saved.map().downstream(saved.position)).unwrap_or(0);
         if known > 0 {
-            self.detail = format!("the destination is empty; saved is that it ends at {known}");
+            self.detail =
+                format!("the destination is empty; the saved state says that it ends at {known}");
             self.advice = "restore it, or set on_destination_lost; or name the next upstream \
                            offset to copy with --accept-tail"
                 .to_owned();

@@ -54,14 +54,14 @@ pub(super) fn places(only: Option<u32>, tails: &[Tail]) -> Result<BTreeMap<u32, 
         let offset = tail.offset.ok_or("--accept-tail auto cannot be combined with offsets")?;
         let Some(partition) = tail.partition.or(only) else {
             return Err(format!(
-                "--accept-tail {tail} does not say of which partition: add --partition, or name \
-                 it there, as in --accept-tail 0:{tail}"
+                "--accept-tail {tail} does not name a partition: add --partition, or name it \
+                 there, as in --accept-tail 0:{tail}"
             ));
         };
         if let Some(only) = only.filter(|only| *only != partition) {
             return Err(format!(
-                "--accept-tail {tail} is not of --partition {only}: leave --partition out to name \
-                 several"
+                "--accept-tail {tail} does not match --partition {only}: leave --partition out to \
+                 name several"
             ));
         }
         if places.insert(partition, offset).is_some() {
@@ -85,9 +85,9 @@ mod tests {
         assert_eq!(read(Some(3), "3:4711"), Ok(vec![(3, 4711)]));
         assert_eq!(read(None, "3:4711,0:7"), Ok(vec![(0, 7), (3, 4711)]));
         for (only, text, words) in [
-            (None, "7", "of which partition"),
-            (None, "0:7,8", "of which partition"),
-            (Some(3), "3:7,4:7", "not of --partition 3"),
+            (None, "7", "does not name a partition"),
+            (None, "0:7,8", "does not name a partition"),
+            (Some(3), "3:7,4:7", "does not match --partition 3"),
             (Some(3), "7,8", "partition 3 twice"),
             (None, "0:7,0:7", "partition 0 twice"),
         ] {

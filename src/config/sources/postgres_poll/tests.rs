@@ -40,7 +40,7 @@ fn bad_keys_are_refused() {
         (&format!("tables = {many:?}"), "101 tables"),
         ("tables = [\"t\"]\nbatch_size = 0", "batch_size"),
         ("tables = [\"t\"]\nslot = \"s\"", "slot"),
-        ("tables = [\"t\"]\ntracking_column = \"\"", "no column name"),
+        ("tables = [\"t\"]\ntracking_column = \"\"", "not a valid column name"),
         ("tables = [\"t\"]\ncustom_query = \"SELECT $off\"", "the placeholder $off"),
         ("tables = [\"a\", \"b\"]\ncustom_query = \"SELECT * FROM a\"", "without $table"),
     ] {

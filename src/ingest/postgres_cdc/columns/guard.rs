@@ -119,7 +119,8 @@ impl Guard {
         if !withheld.is_empty() {
             warnings.push(format!(
                 "columns_withheld: changes of {} from {lsn} on are sent without {withheld:?}: the \
-                 catalog no longer has these names at their places, so they may be excluded ones",
+                 catalog no longer has these names at the same positions, so they may be excluded \
+                 columns",
                 relation.table
             ));
         }

@@ -24,7 +24,7 @@ pub(crate) fn unmatched(list: &ColumnList, tables: &[Described<'_>]) -> Option<F
     }
     let is_absent = |name: &&String| !covered().any(|table| table.columns.contains(name));
     let found =
-        format!("{list} names {:?}, which is no column", list.columns.iter().find(is_absent)?);
+        format!("{list} names {:?}, which is not a column", list.columns.iter().find(is_absent)?);
     let fix = format!("{CORRECT}; if the column was dropped, remove its name and keep the entry");
     Some(refusal(found, "existing columns, since a renamed one is not recognized", &fix))
 }
@@ -58,7 +58,7 @@ pub(crate) fn absent_labels(
     let headers = rules.headers.iter().map(|name| ("header_columns", name, is_check));
     let (key, name, refuses) = id.chain(headers).find(|(_, name, _)| !has_column(name))?;
     let level = if refuses { Level::Refusal } else { Level::Warning };
-    let found = format!("{key} names {name:?}, which the rows of no table have");
+    let found = format!("{key} names {name:?}, which is not a column of any table");
     Some(Finding { level, ..refusal(found, "a column of at least one table", CORRECT) })
 }
 

@@ -74,7 +74,8 @@ impl Shapes {
         answer: Result<Vec<Rows>, ServerError>,
     ) -> Result<(), SourceError> {
         let retry = |detail: String| SourceError::Retry(reason::CAPTURE_WAITING, detail);
-        let failed = |why: String| retry(format!("query_failed: asking about a table: {why}"));
+        let failed =
+            |why: String| retry(format!("query_failed: querying a table's definition: {why}"));
         let rows = answer.map_err(|error| failed(error.to_string()))?;
         let found = read_all("a table", &rows, Shape::read).map_err(|it| failed(it.to_string()))?;
         let Some(asked) = self.unverified.first().copied() else { return Ok(()) };

@@ -20,14 +20,14 @@ pub(super) fn finding(slot: &str, answer: &Answer) -> Finding {
 
 /// The creation of the slot was aborted.
 pub(super) fn given_up(slot: &str) -> Finding {
-    blocked(slot, "it was given up")
+    blocked(slot, "the attempt was cancelled")
 }
 
 fn blocked(slot: &str, who: &str) -> Finding {
     Finding::new(
         Level::Wait,
         "slot_creation_blocked",
-        format!("slot {slot:?} is not made yet: it waits for open transactions ({who})"),
+        format!("slot {slot:?} is not created yet: it waits for open transactions ({who})"),
         "every transaction that is older than the slot to end",
         "end them, or wait",
     )

@@ -172,9 +172,9 @@ fn unpublished_label(rules: &ColumnRules, table: &TableColumns) -> Option<Findin
     let mut columns = table.columns.iter();
     let (column, _) = columns.find(|(name, is_carried)| !is_carried && rules.is_label(name))?;
     let found = format!("{column:?} of {} is generated or not published", table.name);
-    let wanted = "a column that changes carry: without it they get no header or id from it";
-    let fix = "publish it; a generated column comes only from Postgres 18 on, with \
-               publish_generated_columns = stored";
+    let wanted = "a replicated column: otherwise it cannot supply a header or a message id";
+    let fix = "publish it; generated columns are replicated only from Postgres 18 on, with \
+        publish_generated_columns = stored";
     Some(Finding { level: Level::Warning, ..names::refusal(found, wanted, fix) })
 }
 
@@ -192,7 +192,7 @@ fn excluded_key(
         return Some(names::reveals("partition_by = \"identity\"", &table.name, column));
     }
     let found = format!("{column:?} of {} is excluded and part of its key", table.name);
-    let wanted = "a key that is sent: without it a change does not say which row";
+    let wanted = "a key that is sent: without it a change does not identify its row";
     let finding = names::refusal(found, wanted, "nothing, if consumers do not need the key");
     Some(Finding { level: Level::Warning, ..finding })
 }

@@ -51,8 +51,10 @@ impl Orphan<'_> {
         let hidden: Vec<_> =
             self.columns.iter().filter(|it| own.sends(it) && !kept.sends(it)).collect();
         let warning = ancestors.first().filter(|_| !hidden.is_empty()).map(|parent| {
-            let found = format!("{name} seems to have left {parent}, so {hidden:?} stay excluded");
-            let fix = "nothing; or give the table a list of its own";
+            let found = format!(
+                "{name} appears to have been detached from {parent}, so {hidden:?} stay excluded"
+            );
+            let fix = "nothing; or give the table its own column list";
             Finding { level: Level::Warning, ..names::refusal(found, "", fix) }
         });
         (ancestors, refusal.or(warning))

@@ -254,9 +254,9 @@ impl<'r> Record<'r> {
 fn unexpected(what: &'static str, seen: &str, wanted: &str) -> Finding {
     Finding::refusal(
         "unexpected_answer",
-        format!("the question about {what} was answered with {seen}"),
+        format!("the query for {what} returned {seen}"),
         wanted,
-        "connect to Postgres 14 to 18 itself, without a pooler between",
+        "connect directly to Postgres 14 to 18, not through a connection pooler",
     )
 }
 

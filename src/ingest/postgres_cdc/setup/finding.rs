@@ -112,7 +112,7 @@ impl Finding {
                 Level::Wait,
                 "server_read_only",
                 "let the server take writes again (default_transaction_read_only), connect to one \
-                 that does, or make slot and publication by hand",
+                 that does, or create the slot and the publication manually",
             ),
             (_, "42501") => (
                 Level::Refusal,

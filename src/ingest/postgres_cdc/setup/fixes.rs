@@ -58,7 +58,7 @@ pub fn invalidated(cause: &str) -> String {
     } else {
         "raise max_slot_wal_keep_size"
     };
-    format!("its changes are gone: {prevention}, then {NEW_SLOT}")
+    format!("the slot's changes are lost: {prevention}, then {NEW_SLOT}")
 }
 
 /// For a captured table that is called `now`. `has_heir`: another table has taken its name.
@@ -69,16 +69,16 @@ pub fn renamed(tables: &Tables, (was, now): (&TableName, &TableName), has_heir: 
         let names: Vec<String> = tables.iter().map(|it| toml_text(&it.to_string())).collect();
         format!("`tables = [{}]` in [sources.<source>]", names.join(", "))
     };
-    let mut fix = format!("to have its rows, set {}", setting(&[&kept[..], &[now]].concat()));
+    let mut fix = format!("to capture its rows, set {}", setting(&[&kept[..], &[now]].concat()));
     if has_heir {
-        return format!("{fix}; or leave them out for good: {ACCEPT}");
+        return format!("{fix}; or skip them permanently: {ACCEPT}");
     }
     if was.schema == now.schema {
         let (table, name) = (quoted(now), sql_name(&was.name));
         fix += &format!("; or rename it back with `ALTER TABLE {table} RENAME TO {name}`");
     }
     if !kept.is_empty() {
-        fix += &format!("; or leave them out for good with {}", setting(&kept));
+        fix += &format!("; or skip them permanently with {}", setting(&kept));
     }
     fix
 }

@@ -38,7 +38,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "standby",
             "the server is a standby",
             "a primary; standbys decode from Postgres 16 on",
-            "connect to the primary, or promote this one: it is followed then",
+            "connect to the primary, or promote this standby",
         ));
     }
     findings.extend(wal_level(server));
@@ -46,7 +46,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
         findings.push(Finding::refusal(
             "other_database",
             format!("the connection leads to database {:?}", server.database),
-            format!("{database:?}, of which the saved position is"),
+            format!("{database:?}, the database that the saved position belongs to"),
             format!("connect to that database; or {RESET}"),
         ));
     }
@@ -66,7 +66,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
         findings.push(Finding::new(
             Level::Info,
             "max_slot_wal_keep_size",
-            "max_slot_wal_keep_size is -1: a capture that stands still fills the disk",
+            "max_slot_wal_keep_size is -1: a stalled capture can fill the disk with WAL",
             "",
             "set a limit that the disk has room for",
         ));
@@ -103,7 +103,7 @@ fn encoding(name: &str, decoder: Decoder) -> Option<Finding> {
         (_, Decoder::TestDecoding) => Some(Finding::refusal(
             "encoding",
             format!("the database's encoding is {name}, and test_decoding sends text in it"),
-            "UTF8: other letters would be lost",
+            "UTF8: non-ASCII characters would be lost",
             "set `decoder = \"pgoutput\"` in [sources.<source>], which converts them",
         )),
     }
@@ -121,7 +121,7 @@ fn synchronous_standby() -> Finding {
         "synchronous_standby",
         "synchronous_standby_names matches this capture: commits of the application may wait for \
          Iggy, and count it as their second copy",
-        "the names of real standbys alone",
+        "only the names of physical standbys",
         "list them in synchronous_standby_names, without *",
     )
 }
@@ -136,7 +136,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
         findings.push(Finding::refusal(code, format!("slot {name:?} {found}"), wanted, fix));
     };
     if !slot.logical {
-        refuse("slot_physical", "is a physical one".into(), "a logical one".into(), another);
+        refuse("slot_physical", "is a physical slot".into(), "a logical slot".into(), another);
         return findings;
     }
     let plugin = slot.plugin.as_deref().unwrap_or("none");
@@ -150,7 +150,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
         refuse("slot_database", format!("belongs to database {database:?}"), wanted, another);
     }
     if slot.temporary {
-        refuse("slot_temporary", "is temporary".into(), "one that stays".into(), another);
+        refuse("slot_temporary", "is temporary".into(), "a persistent slot".into(), another);
     }
     if slot.two_phase {
         let fix = if server.version >= 180_000 {
@@ -163,7 +163,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
     if slot.wal_status == "lost" || slot.invalid.is_some() {
         let why = slot.invalid.as_deref().unwrap_or("wal_status lost");
         let fix = &fixes::invalidated(why);
-        refuse("slot_lost", format!("is invalidated ({why})"), "a valid one".into(), fix);
+        refuse("slot_lost", format!("is invalidated ({why})"), "a valid slot".into(), fix);
     } else if matches!(slot.wal_status.as_str(), "unreserved" | "extended") {
         let (status, left) = (&slot.wal_status, slot.safe_wal_size.unwrap_or(0));
         findings.push(Finding::new(
@@ -186,9 +186,9 @@ pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
         Level::Wait,
         "slot_active",
         format!("slot {:?} is active for process {pid} ({client})", options.slot),
-        "nobody else to read it",
-        "stop the other client; an own connection that broke is given up by the server after \
-         wal_sender_timeout",
+        "no other client on the slot",
+        "stop the other client; if it is a broken connection of this daemon, the server closes it \
+         after wal_sender_timeout",
     ))
 }
 
@@ -199,7 +199,7 @@ pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
             Level::Wait,
             "slots_exhausted",
             format!(
-                "slot {:?} has to be made, {} of {} slots are in use",
+                "slot {:?} must be created, but {} of {} slots are in use",
                 options.slot, server.slots, server.max_slots
             ),
             "a free slot",
@@ -250,7 +250,7 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
             findings.push(Finding::refusal(
                 "table_kind",
                 format!("{name} is {}", kind_name(table)),
-                "a table whose changes are in the log",
+                "a table whose changes are written to the WAL",
                 match (table.kind, table.persistence) {
                     ('r', 'u') => {
                         format!("`ALTER TABLE {} SET LOGGED`; or {LEAVE_OUT}", quoted(name))
@@ -261,7 +261,10 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
         } else if table.kind == 'p' && options.decoder == Decoder::TestDecoding {
             findings.push(Finding::refusal(
                 "partition_root",
-                format!("{name} is partitioned, and test_decoding names the partitions alone"),
+                format!(
+                    "{name} is partitioned, and test_decoding reports changes only under the names \
+                     of its partitions"
+                ),
                 "",
                 "name the partitions in `tables`; or set `decoder = \"pgoutput\"` in \
                  [sources.<source>]",
@@ -272,11 +275,15 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
             findings.push(Finding::refusal(
                 "partition_root",
                 format!("`tables` has {root} and its partition {name}"),
-                "one of the two: a change comes under one name",
+                "only one of the two, because each change is sent under one name",
                 match is_inert(&name.to_string()) {
-                    true => format!("leave {name} out, its rows come as those of the root"),
+                    true => format!(
+                        "leave {name} out: its rows are sent under the name of the root table"
+                    ),
                     false => {
-                        "leave the partition out, its rows come as those of the root".to_owned()
+                        "leave the partition out: its rows are sent under the name of the root \
+                         table"
+                            .to_owned()
                     }
                 },
             ));
@@ -297,7 +304,7 @@ pub fn children(tables: &[Table]) -> Vec<Finding> {
                 table.table,
                 table.children.as_ref()?
             ),
-            "every table whose rows are wanted: changes come under the name of the child",
+            "every table whose rows are wanted: changes are sent under the name of the child table",
             "give each a primary key, and add it to `tables` and to a publication that exists",
         ))
     };
@@ -315,8 +322,8 @@ pub fn unlogged(tables: &[Table]) -> Option<Finding> {
             Level::Warning,
             "table_kind",
             format!("rows of unlogged or foreign partitions are never captured: {}", few(&names)),
-            "partitions whose changes are in the log",
-            "ALTER TABLE ... SET LOGGED; rows that are there already do not come",
+            "partitions whose changes are written to the WAL",
+            "ALTER TABLE ... SET LOGGED; existing rows are not sent",
         )
     })
 }
@@ -347,7 +354,7 @@ pub fn identities(catalog: Identities<'_>, level: Level) -> Vec<Finding> {
             Level::Refusal => {
                 "publishing its UPDATE and DELETE would make these fail in the application"
             }
-            _ => "its UPDATE and DELETE fail in the application or do not say which row",
+            _ => "its UPDATE and DELETE fail in the application or do not identify the row",
         };
         let identity = table.identity_name();
         let found = format!("{name} has no primary key and replica identity {identity}: {effect}");
@@ -433,7 +440,8 @@ pub fn publications(catalog: Identities<'_>, slot: Option<&Slot>) -> Vec<Finding
                 Level::Warning,
                 "publication_younger",
                 format!(
-                    "publication {:?} was made or changed after what slot {:?} may still decode",
+                    "publication {:?} was created or altered after the oldest change that slot \
+                     {:?} may still decode",
                     publication.name, options.slot
                 ),
                 "a publication that is older than the slot",
@@ -493,7 +501,8 @@ pub fn unpublished(name: &TableName, publication: &str) -> Finding {
     Finding::refusal(
         "table_not_published",
         format!("{name} is in `tables` and not in publication {publication:?}"),
-        "every table in `tables`: what is written to it before it is added never comes",
+        "every table in `tables`: changes made before a table is added to the publication are \
+         never captured",
         format!("`ALTER PUBLICATION {} ADD TABLE ONLY {}`", sql_name(publication), quoted(name)),
     )
 }
@@ -505,7 +514,7 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
         return vec![Finding::refusal(
             "publication_missing",
             format!("{} does not exist", names(options)),
-            "one made by hand, as tables = \"*\" says",
+            "an existing publication, which tables = \"*\" requires",
             format!("`CREATE PUBLICATION {} FOR ALL TABLES`", sql_name(&options.publication)),
         )];
     };
@@ -539,9 +548,9 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
         };
         findings.push(Finding::refusal(
             "publication_privileges",
-            format!("{} has to be made, and role {:?} {missing}", names(options), server.role),
+            format!("{} must be created, and role {:?} {missing}", names(options), server.role),
             "CREATE on the database and ownership of the tables",
-            format!("give them, or as another role: `{sql}`"),
+            format!("grant these privileges, or run as another role: `{sql}`"),
         ));
     }
     findings
@@ -560,8 +569,9 @@ fn generated_identity(table: &Table) -> Option<Finding> {
             ),
             "a replica identity of columns that are published",
             format!(
-                "ALTER TABLE {} REPLICA IDENTITY USING INDEX one without it; or, for a stored \
-                 column, make the publication by hand WITH (publish_generated_columns = stored)",
+                "ALTER TABLE {} REPLICA IDENTITY USING INDEX with an index that lacks the column; \
+                 or, for a stored column, create the publication manually WITH \
+                 (publish_generated_columns = stored)",
                 quoted(&table.table)
             ),
         )

@@ -103,10 +103,10 @@ impl Names<'_> {
 fn partitioned(table: &TableName) -> Finding {
     Finding::refusal(
         "partition_root",
-        format!("{table} is partitioned, and its changes do not come under its name"),
+        format!("{table} is partitioned, and its changes are not sent under its name"),
         "pgoutput and a publication that has it, with publish_via_partition_root = true",
-        "make it so or name the partitions in `tables`, and copy by hand \
-         what was written to it in between",
+        "configure that, or name the partitions in `tables`, and copy by hand what was written to \
+         it in between",
     )
 }
 
@@ -123,8 +123,8 @@ pub(super) fn missing(
     let known = options.known.iter().rfind(|known| name.covers(&known.schema, &known.name));
     let known = known.filter(|known| found.iter().all(|table| table.oid != known.oid));
     let Some(KnownTable { oid, custody, .. }) = known else {
-        let fix = "make it, correct its name (case counts, \"quotes\" around odd names), or leave \
-                   it out";
+        let fix = "create it, correct its name (it is case-sensitive, and special characters need \
+            \"quotes\"), or leave it out";
         let kind = if name.is_in_any_schema() { "logged, unpartitioned table" } else { "table" };
         let found = format!("there is no {kind} {name}");
         return Finding::refusal("table_missing", found, expected, fix);
@@ -135,11 +135,14 @@ pub(super) fn missing(
     let is_same = options.known_by.as_ref() == Some(&options.publication);
     let goes_on = is_owed && is_same && is_published && !options.row_keys;
     let level = if goes_on { Level::Warning } else { Level::Refusal };
-    let dropped =
-        if goes_on { "leave it out" } else { "make and publish an empty one, and leave it out" };
+    let dropped = if goes_on {
+        "leave it out"
+    } else {
+        "create and publish an empty table of that name, and leave it out"
+    };
     let fix = format!(
-        "if it was renamed, name it as it is called now (SELECT {oid}::regclass); else {dropped} \
-         once the capture has caught up: its last rows may not be delivered yet"
+        "if it was renamed, list it under its current name (SELECT {oid}::regclass); else \
+         {dropped} once the capture has caught up: its last rows may not be delivered yet"
     );
     let found = format!("there is no table {name} any more");
     Finding::new(level, "table_missing", found, expected, fix)

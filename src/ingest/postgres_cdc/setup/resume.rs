@@ -48,8 +48,11 @@ pub fn server(
         let finding = Finding::refusal(
             "other_system",
             format!("the server's system identifier is {}", identity.system_id),
-            format!("{}, of which the saved position {at} is", saved.system_id),
-            format!("connect to that cluster; or, since it means nothing in another log, {RESET}"),
+            format!("{}, the system that the saved position {at} belongs to", saved.system_id),
+            format!(
+                "connect to that cluster; or, since the position is not valid in another cluster, \
+                 {RESET}"
+            ),
         );
         return Some((finding, None));
     }
@@ -57,7 +60,7 @@ pub fn server(
         let finding = Finding::refusal(
             "timeline_unknown",
             format!(
-                "the server is on timeline {}, which never was timeline {}",
+                "the server is on timeline {}, whose history does not include timeline {}",
                 identity.timeline, saved.timeline
             ),
             format!("a server whose history has the saved position {at}"),
@@ -72,7 +75,10 @@ pub fn server(
                 "timeline {} ended at {end}, where timeline {} began",
                 saved.timeline, identity.timeline
             ),
-            format!("the saved position {at} at or before that: what lies between is not there"),
+            format!(
+                "the saved position {at} at or before the fork: this server lacks the changes \
+                 between the two"
+            ),
             ACCEPT,
         );
         let why = format!("the server left timeline {} before the position", saved.timeline);
@@ -82,8 +88,8 @@ pub fn server(
     if at > identity.wal_end {
         let finding = Finding::refusal(
             "ahead_of_server",
-            format!("the server's log ends at {}", identity.wal_end),
-            format!("the saved position {at} inside of it: the database was restored"),
+            format!("the server's WAL ends at {}", identity.wal_end),
+            format!("WAL up to the saved position {at}: the database was restored"),
             format!("{ACCEPT}; or {RESET}"),
         );
         let why = "the server's log ended before the position".to_owned();
@@ -91,8 +97,9 @@ pub fn server(
         return refuse_or_accept(finding, accept_gap, gap);
     }
     let (old, new) = (saved.timeline, identity.timeline);
-    let found =
-        format!("timeline {new} follows timeline {old} at {end}, behind the saved position {at}");
+    let found = format!(
+        "timeline {new} follows timeline {old} at {end}, at or after the saved position {at}"
+    );
     (old != new).then(|| (Finding::new(Level::Info, "timeline_followed", found, "", ""), None))
 }
 
@@ -131,13 +138,15 @@ pub fn slot(
     let finding = Finding::refusal(
         "confirmed_ahead",
         format!("slot {name:?} was confirmed up to {confirmed}"),
-        format!("the saved position {at} at or behind that: changes between are gone"),
+        format!(
+            "the saved position {at} at or after that LSN: the changes between the two are lost"
+        ),
         format!(
             "find out who else reads the slot, and {ACCEPT}; or, if the \
              state file is an old copy, {RESET}"
         ),
     );
-    let why = format!("slot {name:?} was confirmed by somebody else");
+    let why = format!("slot {name:?} was confirmed by another client");
     let gap = Gap { first: at, last: confirmed, resume: confirmed, why };
     refuse_or_accept(finding, options.accept_gap, gap)
 }

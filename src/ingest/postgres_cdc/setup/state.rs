@@ -26,16 +26,16 @@ impl State {
     /// What set-up is doing, for status and errors.
     pub fn doing(self) -> &'static str {
         match self {
-            State::Server => "asking about the server",
+            State::Server => "querying the server",
             State::Settings => "setting the session up",
             State::Identify => "IDENTIFY_SYSTEM",
             State::History => "TIMELINE_HISTORY",
-            State::Slot => "asking about the slot",
-            State::Publications | State::Published => "asking about the publication",
-            State::Schemas | State::Tables | State::Columns => "asking about the tables",
-            State::CreatePublication => "making the publication",
-            State::CreateSlot => "making the slot",
-            State::EnableFailover => "making the slot a failover slot",
+            State::Slot => "querying the slot",
+            State::Publications | State::Published => "querying the publication",
+            State::Schemas | State::Tables | State::Columns => "querying the tables",
+            State::CreatePublication => "creating the publication",
+            State::CreateSlot => "creating the slot",
+            State::EnableFailover => "enabling failover on the slot",
             State::Blockers | State::Abort | State::Done => "set-up",
         }
     }

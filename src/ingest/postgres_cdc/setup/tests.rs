@@ -347,7 +347,7 @@ fn what_the_server_says_is_understood_in_any_language() {
     assert_eq!(skipped.unwrap().code, "publication_younger");
     assert_eq!(of_notice("slot", &said("55000", "CheckPointGuts")), None);
     let standby = said("0A000", "CheckLogicalDecodingRequirements");
-    assert_eq!(Finding::of_error("making the slot", &standby).code, "standby");
+    assert_eq!(Finding::of_error("creating the slot", &standby).code, "standby");
 }
 
 #[test]

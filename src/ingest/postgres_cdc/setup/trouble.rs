@@ -32,7 +32,7 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
             stop("slot_missing", "the slot that was read before", &format!("{ACCEPT}; or {RESET}"))
         }
         "55000" if is_lost(&said) => {
-            stop("slot_lost", "a slot whose log is still there", &fixes::invalidated(&said))
+            stop("slot_lost", "a slot whose WAL is still retained", &fixes::invalidated(&said))
         }
         "22021" => stop("encoding", "text in the encoding of the database", SKIP),
         "42501" => stop(
@@ -58,7 +58,7 @@ pub fn of_notice(slot: &str, notice: &Notice) -> Option<Finding> {
             "publication_younger",
             format!("slot {slot:?}: {notice}"),
             "a publication that is older than the changes to decode",
-            format!("changes were left out by the server: {NEW_SLOT}"),
+            format!("the server skipped changes: {NEW_SLOT}"),
         )
     })
 }
@@ -96,7 +96,7 @@ impl Poison {
         }
         Some(Finding::refusal(
             "poison_row",
-            format!("{} times the same error behind {at}: {error}", self.times),
+            format!("the same error occurred {} times after {at}: {error}", self.times),
             "a transaction that the server can send",
             SKIP,
         ))
@@ -108,9 +108,15 @@ impl Poison {
         (self.times >= POISON_TIMES).then(|| {
             Finding::refusal(
                 "poison_row",
-                format!("{} times the same behind {at}: {error}", self.times),
-                "a stream that can be read",
-                format!("look at what lies between here and the server; or, as {SKIP}"),
+                format!(
+                    "the same decoding error occurred {} times after {at}: {error}",
+                    self.times
+                ),
+                "a replication stream that can be decoded",
+                format!(
+                    "check any proxy between the daemon and the server; or, if the data is the \
+                     cause, {SKIP}"
+                ),
             )
         })
     }

@@ -63,7 +63,7 @@ impl Watch {
         Some(Finding::new(
             level,
             code,
-            format!("slot {slot:?} keeps {} bytes of log, {why}{left}{oldest}", self.retained),
+            format!("slot {slot:?} keeps {} bytes of WAL, {why}{left}{oldest}", self.retained),
             "reserved",
             fix,
         ))

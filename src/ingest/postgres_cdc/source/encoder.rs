@@ -345,7 +345,7 @@ impl RowEncoder {
         if !relation.can_identify() && self.needs_identity {
             batch.producer().tell(format!(
                 "replica_identity: {} has no primary key or replica identity any more: its UPDATE \
-                 and DELETE fail in the application or do not say which row; give it a key, or \
+                 and DELETE fail in the application or do not identify the row; give it a key, or \
                  run tidegate check for the statement that suits the publication",
                 relation.table
             ));
@@ -353,8 +353,9 @@ impl RowEncoder {
         let is_full = relation.identity == b'f' && columns.iter().all(|(_, is_key)| *is_key);
         if self.partitions_by_identity && is_full && columns.len() > 1 {
             batch.producer().tell(format!(
-                "row_key: rows of {} are partitioned by all their columns, so one that changes \
-                 moves out of its order; if its primary key has fewer, restart the source",
+                "row_key: rows of {} are partitioned by all their columns, so the changes of one \
+                 row can arrive out of order; if its primary key has fewer columns, restart the \
+                 source",
                 relation.table
             ));
         }

@@ -250,7 +250,8 @@ impl PostgresCdc {
         // On another log, the LSN of the abandoned transaction would name other rows.
         if self.inner.encoder.skipped.is_some_and(|lsn| !self.inner.slot.has_lsn(&done, from, lsn))
         {
-            self.inner.cancel_skipping(cx, "the server's log is not the one that was read");
+            self.inner
+                .cancel_skipping(cx, "the server's WAL history differs from the one that was read");
         }
         let Replication { slot, progress, encoder, snapshots, .. } = &mut self.inner;
         let (pending, continues) = (progress.pending(), slot.continues(&done, from));
@@ -346,7 +347,7 @@ impl PostgresCdc {
                 }
             }
             PgEvent::Notice(notice) => {
-                cx.warn(format!("the server remarks: {notice}"));
+                cx.warn(format!("notice from the server: {notice}"));
                 return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
             }
             PgEvent::Chunk(chunk) => inner.reader.buffer.handle_chunk(chunk),
@@ -399,7 +400,7 @@ impl PostgresCdc {
             }
             Query::CommitLog => {
                 let rows = answer.map_err(|error| {
-                    refused(Finding::of_error("asking what was rolled back", &error))
+                    refused(Finding::of_error("querying rolled-back subtransactions", &error))
                 })?;
                 let result = self.inner.reader.handle_commit_log(&rows);
                 result.map_err(|error| self.inner.fail(ReadError::Stream(error)))

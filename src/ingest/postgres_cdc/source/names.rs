@@ -48,7 +48,7 @@ impl NameCheck {
         let missed = match missed.and_then(|rows| read(rows).map_err(|odd| odd.to_string())) {
             Ok(missed) => missed,
             Err(why) => {
-                let detail = format!("query_failed: asking what the tables are called: {why}");
+                let detail = format!("query_failed: querying the table names: {why}");
                 if self.checked_at.is_none() {
                     return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
                 }
@@ -64,8 +64,8 @@ impl NameCheck {
                 let mut detail =
                     format!("{was} was renamed to {now}, which `tables` does not name");
                 if let Some(first) = checked_at.filter(|first| *first < position) {
-                    detail += "; test_decoding does not tell that: copy by hand what was written \
-                               to it until now";
+                    detail += "; test_decoding does not report renames: copy by hand what was \
+                        written to it until now";
                     slot.record_gap(cx, first, position, format!("rows of {now}, which was {was}"));
                 }
                 let (reason, detail) = slot.dispute(oid, &now, &detail);

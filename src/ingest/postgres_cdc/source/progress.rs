@@ -175,7 +175,7 @@ impl Progress {
     /// or the last one that was read.
     pub fn abandonable(&self, oldest: Lsn, through: Option<Lsn>) -> Result<Abandonable, String> {
         let stuck =
-            self.oldest_pending().ok_or("nothing waits: every row that was read is acked")?;
+            self.oldest_pending().ok_or("no batch is pending: every row that was read is acked")?;
         if stuck != oldest {
             return Err(format!("the stuck position is {stuck}, not {oldest} any more"));
         }
@@ -193,8 +193,8 @@ impl Progress {
         };
         match through.filter(|lsn| lsn <= last_start) {
             Some(through) => Err(format!(
-                "what holds {through} was sent together with transactions behind it, and is given \
-                 up with them or not at all: the first end that can be given up is {}",
+                "the transaction at {through} shares a batch with later transactions, and can be \
+                 abandoned only with them: the earliest LSN to abandon through is {}",
                 end.end_lsn
             )),
             None => Ok(Abandonable::Through(*id, end.end_lsn)),

@@ -29,8 +29,8 @@ const SPOOL_MEMORY: usize = 1 << 20;
 /// The tag of CopyData.
 const COPY_DATA: u8 = b'd';
 /// The status detail while the commit log query is unanswered.
-const AWAITS_COMMIT_LOG: &str = "the database does not say which parts of a transaction were \
-                                 rolled back: see whether it takes and answers an ordinary session";
+const AWAITS_COMMIT_LOG: &str = "the database has not answered the query for rolled-back \
+    subtransactions: check that it accepts and answers ordinary connections";
 
 /// An item of the stream that the source has to act on.
 pub(super) enum Signal {

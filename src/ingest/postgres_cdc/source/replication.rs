@@ -280,7 +280,7 @@ impl Replication {
         let first = self.slot.position().end_lsn;
         self.slot.record_gap(cx, first, end, "given up by the operator".into());
         cx.request(Action::Abandoned(Ok(format!(
-            "gave up what was not acked of {first} to {end}"
+            "abandoned the unacked rows from {first} to {end}"
         ))));
     }
 
@@ -310,9 +310,9 @@ impl Replication {
             }
             Verdict::CloseForShutdown { unconfirmed } => {
                 let detail = format!(
-                    "the server waits until changes behind {} are delivered ({unconfirmed} bytes \
-                     of log are read so far), which cannot be done now; the connection was closed \
-                     so that it can stop",
+                    "the server's shutdown waits for the changes after {} ({unconfirmed} bytes of \
+                     WAL read so far), which cannot be delivered now; the capture closed its \
+                     connection so that the server can stop",
                     self.slot.durable()
                 );
                 cx.warn(detail.clone());

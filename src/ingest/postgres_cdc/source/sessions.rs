@@ -134,7 +134,7 @@ impl Sessions {
     /// The monitoring session of an idle source has failed.
     pub fn handle_monitor_error(&mut self, cx: &mut SourceCtx<'_>, cause: &PgConnError) {
         if matches!(cause, PgConnError::Login { .. }) && cause.is_final() {
-            cx.warn(format!("the slot is not watched for now: {cause}"));
+            cx.warn(format!("the slot cannot be monitored at the moment: {cause}"));
             self.monitor_at = cx.now.mono + MONITOR_REFUSED;
         }
     }

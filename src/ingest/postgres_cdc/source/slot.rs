@@ -299,7 +299,9 @@ impl Slot {
         let (schema, name) = self.plan.tables.schemas().find_map(name_in)?;
         let table = KnownTable { oid, schema, name, since: lsn.0, custody: Custody::Captured };
         self.add_tables(&mut vec![table]);
-        let detail = format!("{was} has changes as {now}; its schema is looked up again");
+        let detail = format!(
+            "changes of {was} arrive under the name {now}; the capture queries its schema again"
+        );
         Some(SourceError::Retry(reason::CAPTURE_WAITING, detail))
     }
 
@@ -372,8 +374,8 @@ impl Slot {
         let end = done.timelines.end_of(timeline).unwrap_or(Lsn::INVALID).min(done.wal_end);
         if position.end_lsn > end {
             let detail = format!(
-                "the server's log has timeline {timeline} up to {end}, and acks moved the position \
-                 to {} while that was looked at; it is looked at again",
+                "timeline {timeline} ends at {end} on the server, and acks moved the position to \
+                 {} during setup; setup is retried",
                 position.end_lsn
             );
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
@@ -386,9 +388,9 @@ impl Slot {
         let read = progress.read_until();
         if !read.lies_before(reach) {
             let text = format!(
-                "timeline_left: timeline {timeline} was read up to {}, and the server now is on \
-                 timeline {} with the past of it up to {end}; what lies behind is read anew, and \
-                 up to {} messages were sent of transactions that are in no log any more",
+                "timeline_left: timeline {timeline} was read up to {}, but the server is now on \
+                 timeline {} and shares that history only up to {end}; the WAL after that is read \
+                 again, and up to {} messages were sent for transactions that no longer exist",
                 read.end_lsn,
                 done.timeline,
                 progress.messages_beyond(end)
@@ -407,9 +409,10 @@ impl Slot {
         let repeats = !self.entry.clean_stop || self.entry.unfinished.is_some();
         if repeats && was != now && !self.reads_lines() {
             cx.warn(format!(
-                "publication_changed: rows behind {} may have been sent by {was:?}, and {now:?} \
-                 numbers them anew; consumers must not drop repeats by id in a transaction \
-                 (header lsn) of which they had rows before this start",
+                "publication_changed: rows after {} may have been sent through publication \
+                 {was:?}, and {now:?} can give them other message ids; consumers must not \
+                 deduplicate by id within a transaction (header lsn) from which they received rows \
+                 before this start",
                 Lsn(self.entry.end_lsn)
             ));
         }
@@ -493,7 +496,7 @@ impl Slot {
         let text = format!("{}.{} is captured as {schema}.{name} now", was.schema, was.name);
         match self.reads_lines() {
             true => cx.warn(format!(
-                "{text}; test_decoding passed over what it read under that name before: unless the \
+                "{text}; test_decoding skipped the earlier changes under that name: unless the \
                  daemon was stopped for the rename, copy those rows by hand"
             )),
             false => cx.info(text),
@@ -534,14 +537,15 @@ impl Slot {
     /// its lines may still arrive. A renamed schema is left to set-up, which refuses it.
     pub fn check_dropped(&self) -> Result<(), SourceError> {
         if self.has_renamed_schema {
-            let detail = "a schema in `tables` has another name; it is looked up again".to_owned();
+            let detail = "a schema in `tables` was renamed; the capture queries the catalog again"
+                .to_owned();
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
         }
         let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
         disputed.filter(|_| self.reads_lines()).map_or(
             Ok(()),
             |KnownTable { schema, name, .. }| {
-                let detail = format!("{schema}.{name} was renamed, and is dropped by now");
+                let detail = format!("{schema}.{name} was renamed, and has since been dropped");
                 let (reason, detail) = with_fix(reason::TABLE_RENAMED, &detail, fixes::ACCEPT);
                 Err(SourceError::Fatal(reason, detail))
             },

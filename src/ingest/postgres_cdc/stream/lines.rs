@@ -50,7 +50,7 @@ impl Stream {
                 let gid = String::from_utf8_lossy(&name).into_owned();
                 return Err(StreamError::TwoPhase { gid, start });
             }
-            _ => return Err(self.misplaced("a line", "one that can stand here")),
+            _ => return Err(self.misplaced("a line", "a message type that is valid here")),
         }
         Ok(Item::Nothing)
     }

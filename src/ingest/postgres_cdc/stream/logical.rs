@@ -36,7 +36,7 @@ impl Stream {
                 self.commit_time_us = None;
                 Ok(Some(Place::Alone))
             }
-            _ => Err(self.misplaced("a logical message", "one that can stand here")),
+            _ => Err(self.misplaced("a logical message", "a message type that is valid here")),
         }
     }
 

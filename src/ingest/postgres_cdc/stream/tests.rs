@@ -434,11 +434,11 @@ fn what_no_server_sends_is_refused_with_what_was_expected() {
             vec![wire::begin(Lsn(1), NOON, 7), wire::begin(Lsn(2), NOON, 8)],
         ),
         (
-            "a piece of a transaction inside a transaction",
+            "a block of a streamed transaction inside a transaction",
             vec![wire::begin(Lsn(1), NOON, 7), wire::stream_start(8, true)],
         ),
         (
-            "a message inside a piece",
+            "a message inside a block",
             vec![wire::stream_start(8, true), wire::begin(Lsn(1), NOON, 7)],
         ),
         ("a message between transactions", vec![wire::stream_stop()]),

@@ -142,7 +142,7 @@ impl PgConn {
         let mut state = self.shared.state.borrow_mut();
         if state.phase != Phase::Asking {
             drop(state);
-            let why = "a query was asked while a copy runs or before the login".to_owned();
+            let why = "a query was issued during COPY or before the login".to_owned();
             return self.shared.fail(PgConnError::Protocol(why));
         }
         state.unanswered += 1;
@@ -353,7 +353,7 @@ impl Shared {
     fn ended(&self, end: QueryEnd) -> Result<(), PgConnError> {
         let mut state = self.state.borrow_mut();
         if state.unanswered == 0 {
-            return Err(PgConnError::Protocol("an answer to no question".into()));
+            return Err(PgConnError::Protocol("a query result without a pending query".into()));
         }
         if end == QueryEnd::CopyBoth {
             state.phase = Phase::Copying;

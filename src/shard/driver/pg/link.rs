@@ -90,7 +90,7 @@ impl PgLink {
                 Event::Pg { event: PgEvent::Answer(answer), .. } => return Ok(answer?),
                 Event::Pg { event: PgEvent::CopyStarted, .. } => {
                     // This interface cannot read a copy.
-                    let why = "a copy was started by a question".to_owned();
+                    let why = "a query unexpectedly started COPY mode".to_owned();
                     self.close().await;
                     return Err(PgConnError::Protocol(why).into());
                 }

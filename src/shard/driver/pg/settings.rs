@@ -92,7 +92,7 @@ pub fn unsuitable(plan: &PostgresPlan, server: &ServerInfo) -> Option<&'static s
             Some("is a standby, and target_session_attrs asks for the primary")
         }
         TargetSession::ReadWrite if server.is_read_only() == Some(true) => {
-            Some("only reads, and target_session_attrs asks for a server that writes")
+            Some("is read-only, and target_session_attrs asks for a read-write server")
         }
         _ => None,
     }

@@ -144,7 +144,8 @@ impl Service {
             reply.send(match turn {
                 Turn::Granted => Ok(()),
                 Turn::NodeIsSilent => {
-                    Err("no connection and login within connect_timeout for earlier dials".into())
+                    Err("earlier attempts got no connection and login within connect_timeout"
+                        .into())
                 }
             });
         };
@@ -181,7 +182,7 @@ impl Service {
 
     fn spawn(&self, job: &Job) -> Result<Pending<Found>, String> {
         if !self.waiters.get(job).is_some_and(|waiters| waiters.iter().any(Reply::is_awaited)) {
-            return Err("nobody waits".into());
+            return Err("the lookup was cancelled".into());
         }
         let (reply, pending) = reply::pair(self.signal.clone());
         let thread = thread::Builder::new().name("resolver-job".into());

@@ -174,7 +174,7 @@ fn a_destination_node_that_knows_no_topic_yet_is_no_lost_destination() {
             w.run(200 * SECOND);
             let feed = w.feed(0);
             assert_eq!(feed.condition.reason, "destination_not_ready", "{:?}", feed.condition);
-            let words = if reached { "shows it" } else { "2 of 3 are a majority" };
+            let words = if reached { "shows it" } else { "majority needs 2 of 3" };
             assert!(feed.condition.detail.contains(words), "{}", feed.condition.detail);
             let is_making =
                 |message: &ToControl| matches!(message, ToControl::EnsureDestination { .. });

@@ -100,7 +100,7 @@ impl Summary {
         if let Some((first, start)) = late.next() {
             self.warnings.push(format!(
                 "the saved copy starts late in {} partitions, such as {} at offset {start}; the \
-                 old primary may be alone in having the messages before that",
+                 old primary may hold the only copy of the earlier messages",
                 1 + late.count(),
                 first.name(),
             ));

@@ -29,7 +29,7 @@ pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
             match catalog.tables.iter().all(|it| catalog.allows_full(&it.table)) {
                 true => {
                     "they are named in `unchanged`; REPLICA IDENTITY FULL supplies them at the \
-                         price of a larger log"
+                     cost of more WAL"
                 }
                 false => "they are named in `unchanged`",
             },
@@ -53,9 +53,14 @@ pub fn columns(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
         findings.push(Finding::new(
             Level::Warning,
             "replica_identity",
-            format!("rows are named by generated columns, which changes lack: {}", few(&keys)),
-            "a replica identity that comes: without it a DELETE does not say which row",
-            "REPLICA IDENTITY USING INDEX one without them, or FULL if no column list applies",
+            format!(
+                "the replica identity has generated columns, which are not replicated: {}",
+                few(&keys)
+            ),
+            "a replica identity of replicated columns: without it a DELETE does not identify its \
+             row",
+            "REPLICA IDENTITY USING INDEX with an index that lacks them, or FULL if no column list \
+             applies",
         ));
     }
     findings
@@ -68,7 +73,7 @@ pub fn text_only(columns: &[ColumnFact]) -> Option<Finding> {
     Some(Finding::new(
         Level::Info,
         "binary",
-        format!("values come as text: {table}.{name} has type {type_name}"),
+        format!("values are read in text format: {table}.{name} has type {type_name}"),
         "types with a known binary form for binary = true",
         "nothing, the messages are the same",
     ))
@@ -92,8 +97,8 @@ fn without_payload(column: &str, place: &str) -> Finding {
         "payload_column_missing",
         format!("payload_column {column:?} is not in {place}"),
         "a column of every captured table: a change without it stops the capture",
-        "correct the name (case counts), or leave the table out of `tables`; a generated column \
-         comes only from Postgres 18 on, with publish_generated_columns = stored",
+        "correct the name (case counts), or leave the table out of `tables`; generated columns are \
+         replicated only from Postgres 18 on, with publish_generated_columns = stored",
     )
 }
 
@@ -118,7 +123,7 @@ pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding>
                 Level::Warning,
                 "routing_column",
                 format!("rows are routed by column {name:?}, which is not in {}", place()),
-                "a column that changes carry: without it every row goes to the default destination",
+                "a replicated column: without it every row goes to the default destination",
                 "in one transaction, remove the table and publish it with that column",
             ));
         }
@@ -129,7 +134,8 @@ pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding>
             "publication_filter",
             format!("publication {:?} has {}", options.publication, few(&narrowings)),
             "",
-            "the rest never comes, and leaves no gap record",
+            "rows and columns that the publication filters out are not captured, and no gap is \
+             recorded for them",
         ));
     }
     findings
@@ -160,7 +166,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 Level::Warning,
                 "routing_column",
                 format!("rows are routed by {}.{name}, which is generated", column.table),
-                "a column that changes carry: without it every row goes to the default destination",
+                "a replicated column: without it every row goes to the default destination",
                 "fill it by a trigger; or, from Postgres 18 on, publish_generated_columns = stored",
             ));
         }
@@ -173,8 +179,8 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                     "rows are routed by column {name:?}, which is not in the replica identity of \
                      {table}"
                 ),
-                "a replica identity with that column: a DELETE carries no other, so it goes \
-                 where a row without the column goes and not to the row's destination",
+                "a replica identity with that column: a DELETE carries only the identity columns, \
+                 so it is routed as if the column were missing, not to the row's destination",
                 format!(
                     "{}; or {}",
                     catalog.widen(table, &options.routed.columns),

@@ -165,7 +165,7 @@ impl Identities<'_> {
 
     fn full(&self, table: &TableName) -> String {
         let alter = |it: &Table| format!("ALTER TABLE {} REPLICA IDENTITY FULL", quoted(&it.table));
-        format!("`{}` (larger log)", self.holders(table).map(alter).collect::<Vec<_>>().join("; "))
+        format!("`{}` (more WAL)", self.holders(table).map(alter).collect::<Vec<_>>().join("; "))
     }
 
     /// A unique index of the key, the row filter's columns and `more`; `None` without a key.

@@ -36,8 +36,8 @@ fn renamed(was: &str, survey: &Survey, options: &SetupOptions) -> Option<Finding
         format!("there is no schema {was:?} any more, and its tables are in {now:?}"),
         "every schema in `tables`",
         format!(
-            "to have their rows, set `tables = [{}]` in [sources.<source>]; or rename it back \
-             with `ALTER SCHEMA {} RENAME TO {}`; or leave them out for good by taking the schema \
+            "to capture their rows, set `tables = [{}]` in [sources.<source>]; or rename it back \
+             with `ALTER SCHEMA {} RENAME TO {}`; or skip them permanently by taking the schema \
              out of `tables`",
             list.join(", "),
             sql_name(now),
@@ -67,11 +67,11 @@ pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<F
         Finding::refusal(
             "publication_privileges",
             format!(
-                "{} has to be made, and role {:?} is no superuser",
+                "{} must be created, and role {:?} is not a superuser",
                 names(options),
                 server.role
             ),
-            "a superuser, who alone may publish a schema",
+            "a superuser, because only a superuser can publish a schema",
             format!("as a superuser: `{sql}`"),
         )
     })

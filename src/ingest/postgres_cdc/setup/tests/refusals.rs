@@ -228,11 +228,11 @@ fn errors_of_the_server_are_told_apart() {
         let refusal = refused(setup.answer(Session::Query, Err(error(code, "said so"))));
         assert_eq!((refusal.code(), refusal.is_transient()), (expected, transient), "{code}");
         let text = refusal.to_string();
-        assert!(text.contains("asking about the server") && text.contains("said so"), "{text}");
+        assert!(text.contains("querying the server") && text.contains("said so"), "{text}");
     }
     // Behind a proxy one session may lead to a standby although the other does not.
     let recovering = "logical decoding cannot be used while in recovery";
-    let finding = Finding::of_error("making the slot", &error("0A000", recovering));
+    let finding = Finding::of_error("creating the slot", &error("0A000", recovering));
     assert_eq!((finding.code, finding.level), ("standby", Level::Wait));
 }
 

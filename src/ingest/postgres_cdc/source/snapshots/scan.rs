@@ -209,7 +209,7 @@ impl Scan {
             return Err(Interruption::Refused(why.to_owned()));
         }
         if entry.adopt(&layout) {
-            let what = if layout.files.is_some() { "its files have" } else { "its key has" };
+            let what = if layout.files.is_some() { "its data files have" } else { "its key has" };
             cx.warn(format!("the snapshot of {} starts over: {what} changed", layout.table));
         }
         *chunks = chunks.wrapping_add(1);

@@ -35,7 +35,7 @@ fn no_row_goes_before_the_answer_and_the_question_outlives_its_session() {
     world.pass(61_000);
     assert_eq!((world.questions, taken(&world)), (1, 0));
     let shown = world.snapshot(0, Now { mono: world.now, ..Now::default() }).condition;
-    assert!(shown.reason == "stalled" && shown.detail.contains("rolled back"), "{shown:?}");
+    assert!(shown.reason == "stalled" && shown.detail.contains("rolled-back"), "{shown:?}");
     tell(&mut world, PgEvent::Down(PgConnError::Lost("reset".into())));
     world.pass(3_000);
     assert_eq!((world.questions, world.starts.len()), (2, 1), "the stream stays");
