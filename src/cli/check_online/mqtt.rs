@@ -5,9 +5,10 @@ use crate::config::{DeliveryPlan, MqttPlan};
 use crate::workers::mqtt::probe;
 
 pub(super) fn finding(delivery: &DeliveryPlan, plan: &MqttPlan) -> Option<Finding> {
-    // The source's own id would disconnect a running daemon, and take its messages.
+    // The source's own id would disconnect a running daemon, and take its messages. A clean start
+    // would erase its session at a broker that derives the id from the user or the certificate.
     let client_id = format!("{}-check", plan.client_id);
-    let plan = MqttPlan { client_id, clean_start: true, session_expiry: 0, ..plan.clone() };
+    let plan = MqttPlan { client_id, ..plan.clone() };
     let (reason, detail) = probe(&plan).err()?;
     Some(Finding {
         class: Class::Peer,

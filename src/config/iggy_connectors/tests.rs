@@ -145,6 +145,20 @@ fn warnings(setup: &Setup) -> String {
 }
 
 #[test]
+fn field_transforms_apply_to_an_mqtt_source_only_with_its_envelope() {
+    for has_envelope in [true, false] {
+        let keys = format!(
+            "broker_url = 'mqtt://b.invalid'\nsubscriptions = ['a']\nclean_start = true\n\
+             client_id = ''\ninclude_metadata = {has_envelope}\n\
+             [transforms.delete_fields]\nenabled = true\nfields = ['properties']"
+        );
+        let setup = with(&plugin("mqtt", &keys));
+        assert_source(&setup, "clean_start = true");
+        assert_eq!(warnings(&setup).contains("not declared as JSON"), !has_envelope);
+    }
+}
+
+#[test]
 fn an_mqtt_source_keeps_its_session_and_the_qos_of_each_filter() {
     let keys = "broker_url = 'ssl://b.invalid?max_incoming_packet_size_bytes=2000000'\n\
                 subscriptions = ['a/+', 'b']\nqos = 2\nsubscription_qos = { b = 0 }\n\
@@ -154,6 +168,8 @@ fn an_mqtt_source_keeps_its_session_and_the_qos_of_each_filter() {
                     tls = { cert_file = 'c', key_file = 'k' }\nsession_expiry_interval = '3600s'";
     assert_source(&with(&plugin("mqtt", &format!("{keys}client_id = 'i'"))), expected);
     assert!(refusal(&plugin("mqtt", keys)).contains("client_id"));
+    let never = format!("{keys}client_id = 'i'\nsession_expiry_interval = 4294967295");
+    assert_source(&with(&plugin("mqtt", &never)), "session_expiry_interval = '31536000s'");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::config::access::is_domain;
 use crate::config::clusters::canonical_address;
 use crate::config::coordination::read_tls;
 use crate::config::describe::Used;
-use crate::config::reader::{Document, Section, short, words};
+use crate::config::reader::{Document, Section, Text, short, words};
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
 use crate::config::{ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination};
@@ -96,7 +96,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let broker = read_broker(section);
     let protocol = policy(section, "protocol", &[Protocol::V5, Protocol::V311].map(named));
     let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
-    let (username, password) = (read_name(section, "username"), section.credential("password"));
+    let (username, password) = (read_name(section, "username"), read_password(section));
     if section.has("password") {
         section.require("username", "the user of the password", "add username = \"…\"");
     }
@@ -187,6 +187,23 @@ fn read_name(section: &Section<'_>, key: &str) -> Option<String> {
         section.fail(key, words("not a name that MQTT allows", expected, "correct the name"));
     }
     Some(name)
+}
+
+/// It may be a signed token, which is longer than [`Section::credential`] allows.
+fn read_password(section: &Section<'_>) -> Option<Secret> {
+    const KEY: &str = "password";
+    if !section.value(KEY)?.get_ref().is_str() || section.credentials().is_none() {
+        return section.credential(KEY);
+    }
+    section.record(KEY, Used::Secret);
+    let Text { value, shown } = section.text(KEY)?;
+    let (value, _shown) = (Secret::from(value), Secret::from(shown));
+    let text = value.expose();
+    if !(1..=usize::from(u16::MAX)).contains(&text.len()) || text.contains(['\n', '\r', '\0']) {
+        let advice = "check the value, or what its reference leads to; it is not shown here";
+        section.fail(KEY, words("not a valid password", "1 to 65535 bytes on one line", advice));
+    }
+    Some(value)
 }
 
 /// A duration in whole seconds, from 1 to `max`.

@@ -98,6 +98,7 @@ impl Mqtt {
             (MqttEvent::Ended(..), Phase::Closing { .. }) => self.finish_closing(cx),
             (_, Phase::Closed | Phase::Closing { .. }) => {}
             (MqttEvent::Ended(reason, detail), _) => {
+                self.session.unconfirm_filters();
                 return Err(SourceError::Retry(reason, detail));
             }
             (MqttEvent::Dialed, _) => {

@@ -73,6 +73,12 @@ impl Session {
         self.state.filters = all.map(|filter| (filter, None)).collect();
     }
 
+    /// The connection has failed. The broker may have been killed, and may resume an older copy of
+    /// the session that lacks a filter.
+    pub fn unconfirm_filters(&mut self) {
+        self.state.filters.values_mut().for_each(|qos| *qos = None);
+    }
+
     /// Brings the subscriptions in line with the plan. Returns the gap if the session is lost.
     pub fn handle_accepted(
         &mut self,
@@ -94,13 +100,14 @@ impl Session {
         self.is_lost = since.is_some();
         self.is_transient = !plan.clean_start && accepted.session_expiry == Some(0);
         (self.awaited, self.refused, self.lowered) = Default::default();
-        // A broker that was killed may resume an older copy of the session, so subscribing again
-        // is safer. Only MQTT 3.1.1 then repeats the retained messages.
+        // Subscribing again is always safer, but MQTT 3.1.1 then repeats the retained messages.
         let is_harmless = plan.protocol == MqttProtocol::V5 || plan.skips_retained;
         for (index, it) in plan.subscriptions.iter().enumerate() {
             let is_confirmed = state.filters.get(it.filter.text()) == Some(&Some(it.qos));
             self.awaited.extend((!is_confirmed).then_some(index));
-            out.extend((!is_confirmed || is_harmless).then(|| subscribe(index)));
+            // After a restart, mosquitto 2.0.11 resumes a session without its shared filters.
+            let may_lack = !is_confirmed || it.filter.is_shared();
+            out.extend((may_lack || is_harmless).then(|| subscribe(index)));
         }
         // These come last, so that a topic of both an old and a new filter is never without one.
         let is_old = |old: &&String| plan.subscriptions.iter().all(|it| it.filter.text() != *old);

@@ -126,6 +126,15 @@ fn a_resumed_session_is_changed_only_where_it_differs_or_may_be_empty() {
 }
 
 #[test]
+fn a_failed_connection_is_followed_by_a_new_subscription() {
+    let mut rig = Rig::new(V311, Some(&golden()));
+    assert!(!rig.connect(true).contains(&Outgoing::Subscribe(1, 0)));
+    let ended = MqttEvent::Ended(reason::BROKER_UNREACHABLE, String::new());
+    assert!(rig.call(|source, cx| source.handle_worker(cx, ended)).is_err());
+    assert!(rig.connect(true).contains(&Outgoing::Subscribe(1, 0)));
+}
+
+#[test]
 fn a_lost_or_replaced_session_is_a_gap_unless_none_is_kept() {
     let clean = "clean_start = true";
     for (keys, has_session, gaps) in

@@ -188,6 +188,33 @@ fn a_shared_subscription_divides_the_messages() {
 }
 
 #[test]
+fn a_shared_filter_is_subscribed_again_after_a_restart_of_the_broker() {
+    let (mut rig, keys) = (Rig::new("mqtt311"), ALL.replace("a/#", "$share/g/a/+"));
+    rig.start(&keys).stop();
+    rig.broker.stop();
+    rig.broker.start(OPEN);
+    let _daemon = rig.start(&keys);
+    eventually(limit(), "a message", || {
+        rig.broker.publish("a/1", "after");
+        when(!rig.got("t").is_empty())
+    });
+}
+
+#[test]
+fn a_check_keeps_the_session_at_a_broker_that_names_it_after_the_user() {
+    for protocol in PROTOCOLS {
+        let (mut rig, keys) = (Rig::without_broker(protocol), format!("{ALL}username = 'u'"));
+        rig.broker.start(&format!("{OPEN}\nuse_username_as_clientid true"));
+        rig.start(&keys).stop();
+        rig.broker.publish_with("a/1", &["-u", "publisher", "-s"], "queued");
+        let (code, said) = rig.check();
+        assert_eq!(code, 0, "{said}");
+        let _daemon = rig.start(&keys);
+        assert_eq!(rig.payloads_until("t", "queued"), ["queued"]);
+    }
+}
+
+#[test]
 fn kills_of_the_daemon_and_restarts_of_the_broker_lose_nothing() {
     for protocol in PROTOCOLS {
         let mut rig = Rig::new(protocol);

@@ -9,6 +9,8 @@ const UNUSED_KEYS: &[&str] =
     &["poll_timeout", "request_capacity", "batch_size", "batch_timeout", "max_retries"];
 /// The option of `broker_url` that limits the size of a packet.
 const SIZE_OPTION: &str = "max_incoming_packet_size_bytes";
+/// A year, which is the longest duration here. It also stands in for "never", the largest number.
+const MAX_EXPIRY_SECONDS: u32 = 365 * 24 * 3600;
 
 pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
     let table = &mut source.table;
@@ -21,7 +23,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     table.put("subscriptions", subscriptions(config));
     let clean_start = config.enabled("clean_start", false);
     let client_id = match clean_start {
-        Some(_) => config.text("client_id"),
+        Some(_) => config.text("client_id").filter(|it| it.text() != Some("")),
         None => config.require("client_id", Input::text),
     };
     table.put("client_id", client_id);
@@ -32,6 +34,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
         Some(0) if protocol == "mqtt5" => table.put("clean_start", expiry.place.item(true)),
         Some(0) => {}
         Some(seconds) => {
+            let seconds = seconds.min(MAX_EXPIRY_SECONDS);
             table.put("session_expiry_interval", expiry.place.item(&*format!("{seconds}s")));
         }
         None => {
@@ -46,10 +49,12 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     let keep_alive = config.text_or("keep_alive", "30s");
     let is_off = |text: &str| super::value::duration(text).is_ok_and(|it| it.is_zero());
     table.put("keep_alive", Some(keep_alive).filter(|it| !it.text().is_some_and(is_off)));
-    table.put("include_metadata", config.typed("include_metadata"));
+    let envelope = config.enabled("include_metadata", false);
+    let payload = if envelope.is_some() { Payload::Json } else { Payload::Raw };
+    table.put("include_metadata", envelope.map(|place| place.item(true)));
     table.put("tls", tls(config.table("tls")));
     config.skip(UNUSED_KEYS);
-    Payload::Raw
+    payload
 }
 
 /// Moves the options out of the URL. A size limit below ours is ignored, because there it only

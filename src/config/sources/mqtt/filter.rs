@@ -34,6 +34,10 @@ impl Filter {
         &self.text
     }
 
+    pub fn is_shared(&self) -> bool {
+        self.prefix > 0
+    }
+
     fn pattern(&self) -> &str {
         &self.text[self.prefix..]
     }

@@ -66,6 +66,15 @@ fn subscriptions_name_destinations_and_nothing_is_held_by_default() {
 }
 
 #[test]
+fn a_password_may_be_a_long_token() {
+    let token = "x".repeat(2000);
+    let login = format!("username = 'u'\npassword = '{token}'");
+    let (plan, _) =
+        parse(&format!("subscriptions = [{{ filter = 'a' }}]\n{BOUND}{login}")).unwrap();
+    assert_eq!(plan.password.as_ref().map(Secret::expose), Some(token.as_str()));
+}
+
+#[test]
 fn bad_keys_are_refused_with_their_cause() {
     let list = |entries: &str| format!("subscriptions = [{entries}]\n{BOUND}");
     let good = list("{ filter = 'a' }");
@@ -80,6 +89,7 @@ fn bad_keys_are_refused_with_their_cause() {
         (format!("broker_url = 'mqtt://u:secret@b'\n{good}"), "a login goes into username"),
         (format!("{good}tls = {{}}"), "without TLS"),
         (format!("{good}password = 'secret'"), "the user of the password"),
+        (format!("{good}username = 'u'\npassword = \"secret\\n\""), "65535 bytes on one line"),
         (format!("{good}keep_alive = '500ms'"), "1s to 65535s"),
         (format!("{good}protocol = 'mqtt311'\ninclude_metadata = true"), "has no properties"),
         (format!("{good}{second}client_id = 'tidegate-m'\n{good}"), "same broker and client_id"),
