@@ -171,6 +171,9 @@ impl Reader {
             }
         }
         scan.followed.iter().for_each(|it| logs.add(&it.path, &it.name, it.is_rotated));
+        if scan.is_starting {
+            candidates::add_subdirectories(scan, &mut logs);
+        }
         listing.files.iter_mut().for_each(|found| found.log = logs.known(&found.path));
         let matched: HashSet<Inode> = archives.iter().map(|it| inode_of(&it.metadata)).collect();
         for candidate in candidates.others(&logs, &plan, &seen) {

@@ -80,7 +80,9 @@ impl<'a> Heads<'a> {
         let is_original = |old: &Entry| match new.place.is_matched {
             // A copy takes its original's name only to replace it.
             true => old.name != new.name || old.may_be_replaced(),
-            false => old.name == new.name && old.is_present() && !old.place.is_rotated,
+            // logrotate's `renamecopy` copies a file after it has left its name. Two siblings with
+            // the same content are two rotations.
+            false => old.name == new.name && old.is_present() && !old.place.is_sibling,
         };
         let resembles = |it: &&(u64, &Entry)| it.1.resembles(&new.head);
         let (before, after) = self.0.split_at(self.0.partition_point(|it| it.1.head < new.head));

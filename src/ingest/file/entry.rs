@@ -10,7 +10,7 @@ use twox_hash::XxHash3_64;
 
 use super::io::{Found, Inode, Packing, Position, is_too_long};
 use super::lines::Cursor;
-use super::rotation::file_name;
+use super::rotation::{around_index, file_name, unpacked};
 use crate::time::Millis;
 
 /// A copy's modification time may be this much before the original's, in nanoseconds. Some
@@ -316,9 +316,13 @@ impl Entry {
     }
 
     /// The name of `path` begins with the stem of the file's, as `app.log.1` and `app-1.log` do.
+    /// Or it is an archive under another index, as `app.2.log.gz` is for `app.1.log`.
     pub fn is_namesake(&self, path: &Path) -> bool {
         let mut stems = [&self.path, &self.name].into_iter().filter_map(|it| it.file_stem());
-        stems.any(|stem| file_name(path).starts_with(stem.as_bytes()))
+        let other = file_name(path);
+        let parts = unpacked(other).and_then(around_index);
+        stems.any(|stem| other.starts_with(stem.as_bytes()))
+            || (parts.is_some() && parts == around_index(file_name(&self.path)))
     }
 
     /// The earliest modification time that a copy can have.

@@ -66,6 +66,8 @@ pub(crate) struct Scan {
     pub compare: Vec<Comparison>,
     /// Fill in [`Found::end`].
     pub find_ends: bool,
+    /// No scan of this run has seen every file yet.
+    pub is_starting: bool,
 }
 
 /// A file that has an entry.
@@ -75,6 +77,8 @@ pub(crate) struct Followed {
     pub path: Arc<Path>,
     pub name: Arc<Path>,
     pub is_rotated: bool,
+    /// It had no head by which a search could find its copy.
+    pub was_empty: bool,
 }
 
 /// Two files, of which the first may be a copy of the second. They differ if the original

@@ -270,6 +270,7 @@ impl Files {
         if cx.now.mono >= self.scan_at {
             let mut scan = self.registry.scan(cx.now);
             scan.find_ends = self.seed.is_none() && self.plan.starts_at_end;
+            scan.is_starting = self.scanned_at.is_none();
             cx.request(request(FileRequest::Scan(scan)));
             self.pending = Some(Pending::Scan(cx.now.mono));
         } else if self.route.is_some() && self.chunk.is_none() {

@@ -75,6 +75,7 @@ impl Registry {
                 path: entry.path.clone(),
                 name: entry.name.clone(),
                 is_rotated: entry.place.is_rotated,
+                was_empty: entry.was_empty,
             });
             if entry.presence == Presence::Missing {
                 scan.search.push((entry.directory().into(), entry.earliest_copy()));
@@ -193,6 +194,9 @@ impl Registry {
                     round.claimed.insert(inode, serial);
                     review(entry, found, &self.plan);
                     round.changes.needs_save |= entry.update(found, round.now);
+                    // Its new place may have siblings that come before the new file.
+                    round.changes.needs_scan |=
+                        before == Presence::Missing && entry.path == found.path;
                     displaced.extend(entry.may_be_replaced().then_some(serial));
                     continue;
                 }

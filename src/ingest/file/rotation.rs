@@ -61,6 +61,15 @@ pub(crate) fn bases(name: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     splits(name).into_iter().map(|(base, _)| base)
 }
 
+/// `app-` and `.log` for `app-1.log` or its archive. Such a name is more often a log of its own,
+/// so it is a sibling only of a log that was seen to rotate to one like it.
+pub(super) fn around_index(name: &[u8]) -> Option<(&[u8], &[u8])> {
+    let plain = unpacked(name).unwrap_or(name);
+    let (stem, extension) = plain.split_at(plain.iter().rposition(|byte| *byte == b'.')?);
+    let (prefix, index) = stem.split_at(stem.iter().rposition(|byte| b".-_".contains(byte))? + 1);
+    is_index(index).then_some((prefix, extension))
+}
+
 /// Sorts the siblings of one log, oldest first. A date counts before the modification time, which
 /// some programs renew when they compress.
 pub(super) fn age(path: &Path, modified: u64) -> (&[u8], u64, Reverse<(usize, &[u8])>) {
@@ -74,6 +83,8 @@ pub(super) fn age(path: &Path, modified: u64) -> (&[u8], u64, Reverse<(usize, &[
 struct Directory {
     /// The matched name of each log, by its file name here. The two differ behind a link.
     logs: HashMap<Vec<u8>, Arc<Path>>,
+    /// The same by the parts [`around_index`], for the logs that rotate to such names.
+    indexed: HashMap<Vec<u8>, Arc<Path>>,
     /// This directory as the globs spell it.
     spelled: Option<Box<Path>>,
 }
@@ -91,6 +102,12 @@ impl Logs {
         }
         let Some(directory) = self.0.get_mut(parent) else { return };
         let (own, matched) = (file_name(path), file_name(name));
+        if let Some((prefix, extension)) = around_index(own)
+            && is_rotated
+            && matched.strip_suffix(extension) == Some(&prefix[..prefix.len() - 1])
+        {
+            directory.indexed.insert([prefix, extension].concat(), name.clone());
+        }
         let has_letters = |base: &Vec<u8>| {
             base.contains(&b'.') && base.last().is_some_and(u8::is_ascii_alphabetic)
         };
@@ -112,7 +129,12 @@ impl Logs {
     /// The name of the known log of which `path` is a sibling.
     pub fn known(&self, path: &Path) -> Option<Arc<Path>> {
         let directory = self.0.get(path.parent()?.as_os_str())?;
-        bases(file_name(path)).find_map(|base| directory.logs.get(&base).cloned())
+        let log = bases(file_name(path)).find_map(|base| directory.logs.get(&base).cloned());
+        log.or_else(|| {
+            let (prefix, extension) = around_index(file_name(path))?;
+            let key: Vec<u8> = [prefix, extension].concat();
+            directory.indexed.get(&key).cloned()
+        })
     }
 
     /// As [`Logs::known`], or else the name under which a glob would have matched the file.
@@ -139,6 +161,18 @@ mod tests {
         let others = "app.log app.log.bak app.log.pos app.log.1.tmp app-2.log app.1.log \
                       app.log_8080 app.log.31337 app.log2 .app.log.1";
         others.split(' ').for_each(|name| assert!(!is_sibling(name), "{name}"));
+    }
+
+    #[test]
+    fn an_index_before_the_extension_counts_once_the_log_has_rotated_that_way() {
+        let (mut logs, name) = (Logs::default(), Arc::<Path>::from(Path::new("/l/app.log")));
+        logs.add(&name, &name, false);
+        assert_eq!(logs.known(Path::new("/l/app-1.log")), None);
+        logs.add(Path::new("/l/app-2.log.gz"), &name, true);
+        assert_eq!(logs.known(Path::new("/l/app-1.log")), Some(name));
+        for other in ["/l/app.log", "/l/app_1.log", "/l/app-8080.log", "/l/web-1.log"] {
+            assert_eq!(logs.known(Path::new(other)), None, "{other}");
+        }
     }
 
     #[test]

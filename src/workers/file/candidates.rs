@@ -1,7 +1,7 @@
 //! Collects the paths that one scan examines.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::{is_absent, nanoseconds, unreadable, walk};
 use crate::config::FilePlan;
-use crate::ingest::file::io::{Inode, MAX_LISTED, Scan, Skip, Skipped};
+use crate::ingest::file::io::{Followed, Inode, MAX_LISTED, Scan, Skip, Skipped};
 use crate::ingest::file::rotation::{self, Logs};
 
 /// A path and the regular file that it led to.
@@ -142,6 +142,33 @@ impl<'a> Candidates<'a> {
             self.all.truncate(MAX_LISTED);
         }
     }
+}
+
+/// Adds to `logs` the subdirectories into which a log that was empty has been rotated, as by
+/// logrotate's `olddir`. For any other log, the search for its content leads there.
+pub(super) fn add_subdirectories(scan: &Scan, logs: &mut Logs) {
+    let empty = scan.followed.iter().filter(|it| it.was_empty);
+    let empty: HashMap<PathBuf, &Followed> = empty.map(|it| (it.path.to_path_buf(), it)).collect();
+    let parents: HashSet<&Path> = empty.keys().filter_map(|path| path.parent()).collect();
+    for parent in parents {
+        let below = entries(parent).filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
+        for path in below.flat_map(|it| entries(&it.path())).map(|it| it.path()) {
+            let own = rotation::file_name(&path);
+            for base in rotation::bases(own).filter(|base| own.starts_with(base)) {
+                let base = OsStr::from_bytes(&base);
+                if let Some(file) = empty.get(&parent.join(base))
+                    && !path.with_file_name(base).exists()
+                {
+                    logs.add(&path, &file.name, true);
+                }
+            }
+        }
+    }
+}
+
+/// What can be listed of a directory.
+fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
 fn unseen<'a>(

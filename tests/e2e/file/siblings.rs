@@ -94,14 +94,48 @@ fn an_archive_may_be_older_than_the_copy_from_which_it_is_made() {
 
 #[test]
 fn the_copy_of_a_file_that_was_empty_comes_first() {
+    for copy in ["app.log.1", "old/app.log.1"] {
+        let rig = Rig::new("app.log", "rotate_wait = \"50ms\"");
+        rig.append("app.log", "");
+        let daemon = rig.start();
+        routed(&daemon, "the file", |it| it["files"]["followed"] == 1);
+        daemon.stop();
+        for directory in ["old", "other"] {
+            fs::create_dir(rig.path(directory)).expect("created");
+        }
+        rig.append("other/app.log", "another log\n");
+        rig.append("other/app.log.1", "its sibling\n");
+        rig.append(copy, lines(0..10));
+        rig.append("app.log", lines(10..20));
+        expect_without_loss(&rig, rig.start(), &lines(0..20));
+    }
+}
+
+#[test]
+fn rotations_that_keep_the_extension_are_sent_once() {
     let rig = Rig::new("app.log", "rotate_wait = \"50ms\"");
-    rig.append("app.log", "");
+    rig.append("app.log", lines(0..10));
+    rig.expect(rig.start(), &lines(0..10));
+    rig.rename("app.log", "app.2.log");
+    rig.append("app.1.log", lines(10..20));
+    rig.append("app.log", lines(20..30));
+    expect_without_loss(&rig, rig.start(), &lines(0..30));
+    compress(&rig, "app.2.log", "app.3.log.gz");
+    rig.append("app.log", lines(30..40));
+    expect_without_loss(&rig, rig.start(), &lines(0..40));
+}
+
+#[test]
+fn a_copy_that_is_made_after_the_rename_is_not_sent() {
+    let rig = Rig::new("app.log", "");
+    rig.append("app.log", lines(0..10));
     let daemon = rig.start();
-    routed(&daemon, "the file", |it| it["files"]["followed"] == 1);
-    daemon.stop();
-    rig.append("app.log.1", lines(0..10));
+    rig.wait_for(10);
+    rig.rename("app.log", "app.log.tmp");
+    rig.copy("app.log.tmp", "app.log.1");
+    fs::remove_file(rig.path("app.log.tmp")).expect("removed");
     rig.append("app.log", lines(10..20));
-    expect_without_loss(&rig, rig.start(), &lines(0..20));
+    rig.expect(daemon, &lines(0..20));
 }
 
 #[test]
