@@ -88,7 +88,7 @@ fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Resul
             u64::try_from(s.pending_batches).unwrap_or(u64::MAX)
         }),
         ("tidegate_capture_pending_bytes", "Bytes of those", |s| s.pending_bytes),
-        ("tidegate_capture_failures", "Tries in a row that moved nothing", |s| {
+        ("tidegate_capture_failures", "Consecutive attempts that made no progress", |s| {
             u64::from(s.failures)
         }),
     ];

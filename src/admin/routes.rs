@@ -336,7 +336,7 @@ async fn await_answer(shared: &Shared, key: &str, send: impl FnOnce(Reply) -> bo
     }
     let (reply, answered) = oneshot::channel::<Answer>();
     if !send(Box::new(move |answer: Answer| drop(reply.send(answer)))) {
-        let text = "too many orders wait; nothing was changed, try again".to_owned();
+        let text = "too many commands are pending; nothing was changed, try again".to_owned();
         return Err((StatusCode::SERVICE_UNAVAILABLE, text));
     }
     match tokio::time::timeout(COMMAND_TIMEOUT, answered).await {

@@ -131,12 +131,28 @@ impl DeadLetterCommand {
             route_mapping::fetch(routed).map_err(|finding| (Exit::Peer, finding.text()))?;
             target.plan = Some(routed.delivery.clone());
         }
-        let done = with_cluster(config, &target.cluster, async |cluster| match self {
-            Self::List(args) => list(cluster, &target, args).await,
-            Self::Show(args) => show(cluster, &target, args).await,
-            Self::Replay(args) => replay::run(cluster, &target, args.dry_run).await,
+        let done = with_cluster(config, &target.cluster, async |cluster| {
+            self.ask(cluster, &target, args.topic.is_some()).await
         });
         done.map_err(peer)?
+    }
+
+    /// A configured topic may not exist yet, but one that `is_named` by `--topic` must.
+    async fn ask(
+        &self,
+        cluster: &mut Cluster,
+        target: &Target,
+        is_named: bool,
+    ) -> Result<Output, Failure> {
+        let topic = &target.topic;
+        if is_named && cluster.describe(topic).await.map_err(peer)?.is_none() {
+            return Err((Exit::Usage, format!("topic {topic} does not exist; correct --topic")));
+        }
+        match self {
+            Self::List(args) => list(cluster, target, args).await,
+            Self::Show(args) => show(cluster, target, args).await,
+            Self::Replay(args) => replay::run(cluster, target, args.dry_run).await,
+        }
     }
 }
 

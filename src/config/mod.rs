@@ -77,7 +77,7 @@ pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
 pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};
 #[cfg(test)]
 pub(crate) use sources::mqtt::tests::parse as parse_mqtt;
-pub(crate) use sources::mqtt::{MqttPlan, Protocol as MqttProtocol};
+pub(crate) use sources::mqtt::{Filter as MqttFilter, MqttPlan, Protocol as MqttProtocol};
 pub(crate) use sources::plugin::{Abi, PluginPlan};
 pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};

@@ -17,8 +17,8 @@ use super::route::{BoundRoute, Columns};
 use super::transform::selected_text;
 use crate::batch::TopicName;
 use crate::config::{
-    DeliveryPlan, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan, TableName,
-    Transform,
+    DeliveryPlan, MqttFilter, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan,
+    TableName, Transform,
 };
 use crate::iggy_wire::build::{UserHeader, encode_header, user_headers};
 
@@ -153,7 +153,7 @@ impl<'a> Letter<'a> {
         }
         let to = match plan.route() {
             Some(route) => self.by_transform(plan, route),
-            None => self.by_table(plan),
+            None => self.by_subscription(plan).or_else(|| self.by_table(plan)),
         };
         let to = to.ok_or(NO_DESTINATION)?;
         let admission = &plan.routing.admission;
@@ -189,6 +189,18 @@ impl<'a> Letter<'a> {
             None if may_lack => None,
             None => default(&plan.routing),
         }
+    }
+
+    /// The destination of the MQTT subscription that matches the message, if it names one.
+    fn by_subscription(&self, plan: &DeliveryPlan) -> Option<TopicName> {
+        // A long topic is divided among several headers.
+        let pieces = user_headers(self.own_headers).filter(|it| it.key.starts_with(b"mqtt.topic"));
+        let topic: Vec<u8> = pieces.flat_map(|it| it.value).copied().collect();
+        if topic.is_empty() {
+            return None;
+        }
+        let matches = |filter: &str| MqttFilter::parse(filter).is_ok_and(|it| it.matches(&topic));
+        plan.by_prefix.iter().find(|(filter, _)| matches(filter)).map(|(_, to)| to.clone())
     }
 
     fn by_table(&self, plan: &DeliveryPlan) -> Option<TopicName> {

@@ -156,7 +156,7 @@ impl Ensure {
                 self.refused(recipe, step, ServerError { code })
             }
             (_, Ok(_)) => {
-                self.failed(recipe, &Failure::Malformed("another kind of reply".to_owned()))
+                self.failed(recipe, &Failure::Malformed("unexpected reply type".to_owned()))
             }
             (_, Err(failure)) => self.failed(recipe, &failure),
         }

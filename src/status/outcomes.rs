@@ -68,10 +68,14 @@ impl Entry {
     /// A template of [`super::advice`], or empty if the cause says all that is known.
     pub fn advice(&self) -> &'static str {
         match (self.outcome, self.reason) {
-            (Outcome::DeadLettered, "too_large") => "",
+            (_, "too_large") => "<raise-size-limit>",
             (Outcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
                  replay --config <config> --source <source>`"
+            }
+            (Outcome::Dropped, "unknown") => {
+                "to deliver further such messages, add their destination to allowlist in \
+                 [sources.<source>.routing.admission], and <reload>"
             }
             (_, "http_401") => "give the sender the credential that [sources.<source>] expects",
             (_, "http_413") => {

@@ -414,16 +414,19 @@ reasons! {
          keeps reading the other filters";
     /// An MQTT broker grants too little for delivery at least once.
     DELIVERY_DOWNGRADED = Degraded "delivery_downgraded",
-        "raise the limit at the broker and <restart>; or accept losses with qos = 0 or \
-         clean_start = true, and <reload>";
+        "raise the limit at the broker and <restart>; or accept losses: give the filter that the \
+         detail names qos = 0, and <reload>; or if it names none, set `clean_start = true` in \
+         [sources.<source>] and <reload>";
     /// This connection has found that the MQTT broker had lost the session.
     SESSION_LOST = Running "session_lost",
         "the gap is recorded; to prevent another, turn on the broker's persistence, keep \
          client_id, and raise session_expiry_interval above the longest outage";
     /// An MQTT packet exceeds `max_packet_bytes`, and the policy is `error`.
     PACKET_TOO_LARGE = Error "packet_too_large",
-        "raise max_packet_bytes, or set on_admission_failure to \"drop\" or \"dead_letter\", and \
-         <reload>; the broker keeps the message meanwhile";
+        "raise max_packet_bytes in [sources.<source>] to the size in the detail, and <reload>; or \
+         drop such messages: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>; the broker keeps a message of QoS 1 or \
+         2 meanwhile";
     /// A polled table is missing or unsuitable, or a query on it fails.
     TABLE_UNREADABLE = Degraded "table_unreadable",
         "remove the cause that the detail names; the daemon retries, and keeps reading the other \

@@ -7,7 +7,7 @@ use crate::config::{AdmissionMode, DeliveryPlan, LagUnit, RoutedPlan};
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
 
 /// Each placeholder with its template.
-pub(super) type Remedies = [(&'static str, String); 4];
+pub(super) type Remedies = [(&'static str, String); 5];
 
 pub(super) fn of(plan: &RoutedPlan) -> Remedies {
     // A poller reads the present rows at a restart, whereas a log keeps what was written to it.
@@ -23,7 +23,18 @@ pub(super) fn of(plan: &RoutedPlan) -> Remedies {
         ("<set-dead-letter>", set_dead_letter(&plan.delivery)),
         ("<at-origin>", if reads_again { at_origin } else { "" }.to_owned()),
         ("<after-reset>", after_reset.to_owned()),
+        ("<raise-size-limit>", raise_size_limit(plan.kind)),
     ]
+}
+
+/// Empty for a kind whose only limit is that of Iggy.
+fn raise_size_limit(kind: &str) -> String {
+    let key = match kind {
+        "file" => "max_line_bytes",
+        "mqtt" => "max_packet_bytes",
+        _ => return String::new(),
+    };
+    format!("to deliver further such messages, raise {key} in [sources.<source>], and <reload>")
 }
 
 /// For a source whose configuration is not known.
@@ -33,6 +44,7 @@ pub(super) fn generic() -> Remedies {
         ("<set-dead-letter>", "give the source a dead-letter topic".to_owned()),
         ("<at-origin>", String::new()),
         ("<after-reset>", "the source may repeat or skip messages".to_owned()),
+        ("<raise-size-limit>", String::new()),
     ]
 }
 

@@ -131,7 +131,7 @@ pub fn run_all() {
     }
     show(&format!("{count} seeds in {took:.1} s: median of {} steps", median(&mut steps)));
     show(&format!("and {} faults; {} failed\n{coverage}", median(&mut faults), failed.len()));
-    show(&format!("{listing} seeds listed topics, {large} needed the slot for large messages"));
+    show(&format!("{listing} seeds listed topics, {large} used the buffer for large messages"));
     assert!(
         failed.is_empty(),
         "{} seeds failed; replay one: SEED=n cargo test --lib every_seed\n{}",

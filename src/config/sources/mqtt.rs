@@ -8,7 +8,7 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::filter::Filter;
+pub(crate) use self::filter::Filter;
 use super::{MAX_BATCH_BYTES, Routed, SourcePlan, SourceTable, delivery, policy, read_topic};
 use crate::batch::TopicName;
 use crate::config::access::is_domain;

@@ -62,6 +62,21 @@ fn a_row_follows_the_present_routing_or_stays() {
 }
 
 #[test]
+fn an_mqtt_message_follows_its_subscription_before_its_source() {
+    let text = describe::starter("mqtt", "/s").unwrap();
+    let text = text.replace("subscriptions = [", "stream = 's'\ntopic = 't'\nsubscriptions = [");
+    let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap_or_else(|it| panic!("{it}"));
+    for (topic, expected) in [("alarms/door", "sensors/alarms"), ("other", "s/t")] {
+        let mut headers = Vec::new();
+        for (key, value) in [("mqtt.topic", topic), (REASON, "circuit_open")] {
+            encode_header(&mut headers, key, value);
+        }
+        let (to, _) = Letter::parse(b"1", &headers).route(&config.routed[0].delivery).unwrap();
+        assert_eq!(to.to_string(), expected);
+    }
+}
+
+#[test]
 fn damaged_headers_yield_a_prefix_of_themselves() {
     let (mut rng, mut headers) = (fastrand::Rng::with_seed(35), Vec::new());
     for key in ["own", REASON, "also own", REASON, SOURCE] {

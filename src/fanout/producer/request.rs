@@ -38,7 +38,7 @@ impl ProducerRequest {
 pub(super) fn confirmed_offset(reply: Result<Reply, Failure>) -> Result<u64, Failure> {
     let malformed = |why: &str| Failure::Malformed(why.to_owned());
     let Reply::Sent { base_offset } = reply? else {
-        return Err(malformed("another kind of reply"));
+        return Err(malformed("unexpected reply type"));
     };
     base_offset.ok_or_else(|| malformed("an empty confirmation"))
 }

@@ -305,7 +305,7 @@ fn a_topic_that_vanishes_is_made_again_and_that_is_told() {
     assert_eq!(world.ids("s/a"), [2]);
     assert_eq!(world.reasons(), [("destination_lost_tail", "s/a".to_owned())]);
     assert_eq!(world.producer.counters().lost_tails, 1);
-    assert!(world.told().contains("was made anew"));
+    assert!(world.told().contains("was recreated"));
     world.now = world.now + Duration::from_secs(60);
     assert_eq!(world.reasons(), []);
 }

@@ -278,7 +278,7 @@ impl TopicLookups {
 
 fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
     let record = cx.table.at_mut(dest);
-    let text = format!("topic {} was made anew: what it had acked is gone", record.topic);
+    let text = format!("topic {} was recreated: the messages it had acked are gone", record.topic);
     cx.log.lost_tail(cx.now, dest, record, text);
     cx.queues.forget_offsets(dest);
 }

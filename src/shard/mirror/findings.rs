@@ -119,7 +119,7 @@ impl Findings {
             None => (PollFrom::First, COMPARE_BYTES),
         };
         if message > COMPARE_BYTES {
-            // Only a resume can get the slot for large messages.
+            // Only a resume can get the buffer for large messages.
             return Err(Transition::Restart);
         }
         if parts.buffers.begin_probe(ctx, message + PROBE_REPLY) {

@@ -337,7 +337,7 @@ impl Conns {
             }
             // The server will never tell, so the configured addresses are all that is known.
             Err(Failure::Refused(code)) if !(ServerError { code }).is_passing() => Ok(Vec::new()),
-            Ok(_) => Err(Failure::Malformed("another kind of reply".into())),
+            Ok(_) => Err(Failure::Malformed("unexpected reply type".into())),
             Err(failure) => Err(failure),
         };
         self.roster(conn, roster.as_deref().ok());

@@ -61,7 +61,7 @@ impl Health<'_> {
     fn slow_save(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         let since = self.barrier.saving_since()?;
         let seconds = self.overdue(since, now)?.as_secs();
-        let detail = format!("a save has not ended for {seconds} s, state_dir is waited for");
+        let detail = format!("waiting for state_dir: a save has not finished in {seconds} s");
         Some((since, reason::STALLED, detail))
     }
 
@@ -75,7 +75,7 @@ impl Health<'_> {
         if let Some(cause) = self.unreachable {
             let reason = cause.reason(reason::DESTINATION_UNREACHABLE);
             if is_waiting {
-                return Some((since, reason, format!("{cause}; {topic} is waited for")));
+                return Some((since, reason, format!("{cause}; waiting for {topic}")));
             }
             return Some((self.down_since.unwrap_or(since), reason, cause.to_string()));
         }
@@ -94,10 +94,12 @@ impl Health<'_> {
         }
         let detail = if failures >= self.plan.commit_failure_threshold {
             let error = self.last_error;
-            format!("{failures} tries in a row moved nothing, {topic} is waited for: {error}")
+            format!(
+                "{failures} consecutive attempts made no progress, waiting for {topic}: {error}"
+            )
         } else {
             let seconds = self.overdue(since, now)?.as_secs();
-            format!("nothing was acked for {seconds} s, {topic} is waited for")
+            format!("nothing was acked for {seconds} s, waiting for {topic}")
         };
         is_waiting.then_some((since, reason::STALLED, detail))
     }
@@ -119,8 +121,8 @@ impl Health<'_> {
         };
         let since = since.max(self.barrier.moved_at());
         let detail = format!(
-            "{what} waits for room in max_buffered_bytes, or for the slot for large messages: see \
-             which source holds its rows"
+            "{what} waits for room in max_buffered_bytes, or for the buffer for large messages: \
+             see which source holds its rows"
         );
         self.overdue(since, now).map(|_| (since, reason::STALLED, detail))
     }

@@ -11,6 +11,7 @@ fn a_neighbour_with_the_same_first_line_is_no_copy() {
     rig.wait_for(1);
     rig.rewrite("app.log", "");
     daemon.says("app.log was truncated and has no copy");
+    daemon.says("messages lost (unread_lines)");
     rig.append("app.log", "new\n");
     rig.expect(daemon, "header\nnew\n");
 }

@@ -52,6 +52,7 @@ fn a_replay_sends_each_admitted_letter_once_and_keeps_the_others() {
     assert_eq!(ask(&rig, "list", 0)["letters"][1]["destination"], "hooks/never");
     assert_eq!(ask(&rig, "show 2", 0)["payload"], r#"{"data":2}"#);
     ask(&rig, "show 3", 1);
+    ask(&rig, "list --topic hooks/mistyped", 2);
     replay(&rig, "replay", [0, 3]);
 
     rig.configure(&[("hooks", "/events", &keys("new", &["new"]))]);

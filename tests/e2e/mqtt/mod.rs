@@ -119,6 +119,17 @@ fn wait_for_reason(daemon: &Daemon, reason: &str) -> Value {
     source(daemon, &format!("the reason {reason:?}"), |it| it["routed"]["reason"] == reason)
 }
 
+/// The entry of `outcomes` with this reason, once its cause contains these words.
+fn outcome(daemon: &Daemon, reason: &str, words: &str) -> Value {
+    let is_it = |it: &&Value| {
+        it["reason"] == reason && it["last_cause"].as_str().is_some_and(|it| it.contains(words))
+    };
+    eventually(limit(), reason, || {
+        let status = daemon.status()?;
+        status["sources"][0]["routed"]["outcomes"].as_array()?.iter().find(is_it).cloned()
+    })
+}
+
 #[test]
 fn filters_choose_destinations_and_an_orderly_restart_repeats_nothing() {
     let keys = "stream = '<stream>'\ntopic = 't'\nsubscriptions = [{ filter = 'a/#', qos = 2 },\n\
@@ -248,8 +259,8 @@ fn a_killed_broker_loses_the_session_and_that_is_a_recorded_gap() {
         rig.broker.kill();
         wait_for_reason(&daemon, "upstream_unreachable");
         rig.broker.start(OPEN);
-        let shown = wait_for_reason(&daemon, "session_lost");
-        assert_eq!(shown["routed"]["outcomes"][0]["outcome"], "lost", "{shown}");
+        wait_for_reason(&daemon, "session_lost");
+        assert_eq!(outcome(&daemon, "session_lost", "may be missing")["outcome"], "lost");
         daemon.says("may be missing");
         rig.broker.publish("a/1", "after");
         rig.payloads_until("t", "after");
@@ -276,10 +287,10 @@ fn oversized_and_empty_messages_are_named_and_block_nothing() {
         assert_eq!(rig.payloads_until("t", "small"), ["small"]);
         daemon.says("a/large");
         daemon.says("a/empty");
-        let shown = source(&daemon, "both causes", |it| it["routed"]["outcomes"][1].is_object());
-        let outcomes = shown["routed"]["outcomes"].to_string();
-        assert!(outcomes.contains("a/large") && outcomes.contains("a/empty"), "{outcomes}");
-        assert_eq!(shown["routed"]["routing"]["rejected"]["too_large"], 1);
+        source(&daemon, "the count", |it| it["routed"]["routing"]["rejected"]["too_large"] == 1);
+        let advice = outcome(&daemon, "too_large", "a/large")["advice"].to_string();
+        assert!(advice.contains("raise max_packet_bytes in [sources.m]"), "{advice}");
+        assert_eq!(outcome(&daemon, "empty_payload", "a/empty")["outcome"], "dropped");
         daemon.stop();
         // The operator may prefer a stop to a loss.
         rig.broker.publish("a/large", &large);

@@ -451,7 +451,7 @@ fn a_destination_that_gives_out_an_offset_twice_has_lost_its_tail_and_that_is_sa
 }
 
 #[test]
-fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once() {
+fn a_topic_that_was_recreated_while_nobody_ran_is_told_once() {
     let stage = Stage::new(ORDERS, BOUND);
     for (id, is_replaced) in [(1, false), (2, false), (3, true), (4, false)] {
         if is_replaced {
@@ -463,7 +463,7 @@ fn a_topic_that_was_made_anew_while_nobody_ran_is_told_once() {
         if is_replaced {
             stage.degraded(&mut daemon, "shop", &["destination_lost_tail", "/orders"]);
         }
-        assert_eq!(daemon.lines().iter().any(|line| line.contains("made anew")), is_replaced);
+        assert_eq!(daemon.lines().iter().any(|line| line.contains("was recreated")), is_replaced);
         daemon.stop();
     }
     assert_eq!(row_ids(&stage.got("orders")), [3, 4]);

@@ -232,7 +232,7 @@ fn a_deleted_topic_is_named_while_the_others_flow() {
     in_order(&rows(&stage, &mut daemon, "b", &late));
     stage.wait_confirmed_of(&mut daemon, "shop");
     stage.running(&mut daemon, "shop");
-    let told = |line: &String| line.contains("was made anew");
+    let told = |line: &String| line.contains("was recreated");
     assert!(daemon.lines().iter().any(told), "what it had acked is gone, and that is said");
     daemon.stop();
 }

@@ -70,6 +70,7 @@ fn goes_on_with_a_gap(stage: &Stage, arrived: &[i64], id: i64) -> Value {
     assert_eq!(ids, [arrived, &[id]].concat());
     stage.wait_confirmed_of(&mut daemon, "shop");
     let gap = gap(&daemon);
+    daemon.says("messages lost (gap)");
     daemon.stop();
     // Once: the next start asks for nothing.
     let mut daemon = stage.streaming();

@@ -43,3 +43,12 @@ fn a_dead_letter_is_replayed_to_the_topic_in_its_column() {
     assert_eq!(code, 0, "{out}{err}");
     expect(&stage, &mut daemon, [1]);
 }
+
+#[test]
+fn a_row_without_a_payload_is_shown_as_dropped() {
+    let keys = "tables = ['orders']\nstream = '$stream'\ntopic = 'orders'\n\
+                payload_column = 'note'\npayload_format = 'text'";
+    let stage = stage_with(&format!("{ORDERS}; insert into orders values (1, '')"), keys);
+    let daemon = stage.start();
+    daemon.says("messages dropped (without_payload)");
+}

@@ -278,7 +278,8 @@ impl Replication {
 
     fn record_abandoned(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
         let first = self.slot.position().end_lsn;
-        self.slot.record_gap(cx, first, end, "given up by the operator".into());
+        // The feed counts the loss.
+        self.slot.add_gap(cx, first, end, "given up by the operator".into());
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
         ))));

@@ -26,6 +26,7 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
 use crate::status::advice::with_fix;
+use crate::status::outcomes::Outcome;
 use crate::status::reason::{self, Reason};
 
 /// The source's checkpoint, as it is kept up to date.
@@ -126,7 +127,13 @@ impl Slot {
         self.durable
     }
 
-    pub fn record_gap(&mut self, cx: &SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
+    /// Adds a gap to the checkpoint, and counts it as a loss.
+    pub fn record_gap(&mut self, cx: &mut SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
+        cx.record((Outcome::Lost, "gap"), 1, &format!("changes from {first} to {last}: {why}"));
+        self.add_gap(cx, first, last, why);
+    }
+
+    pub fn add_gap(&mut self, cx: &SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
         self.entry.record_gap(LsnGap {
             first: first.0,
             last: last.0,
@@ -214,7 +221,7 @@ impl Slot {
 
     /// A publication that was created again is first noticed by its members, and then by a stream
     /// that fails. That is one gap.
-    fn record_accepted_gap(&mut self, cx: &SourceCtx<'_>, gap: &Gap) {
+    fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
         let is_same = |it: &mut LsnGap| it.why.starts_with(GAP_PREFIX) && it.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
         if let Some(earlier) = self.entry.gaps.pop_if(is_same) {
@@ -226,7 +233,7 @@ impl Slot {
 
     /// Forgets the missing members that the operator accepts, and all members of a publication that
     /// is no longer read or whose slot is new. Returns whether a gap was recorded.
-    fn release_members(&mut self, cx: &SourceCtx<'_>, done: &SetupDone) -> bool {
+    fn release_members(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let is_replaced = self.entry.publication != self.plan.publication || self.reads_lines();
         let may_release = (self.accept_gap || is_replaced) && done.gap.is_none();
         let gap = may_release.then(|| self.membership.release(done.wal_end)).flatten();
