@@ -167,7 +167,7 @@ pub(crate) enum Skip {
     LongPath,
     #[error("is UTF-16 text, expected UTF-8")]
     Utf16,
-    #[error("is compressed")]
+    #[error("is compressed, and is not text in gzip, zstd, bzip2 or xz")]
     Compressed,
     #[error("is missing or not mounted; the positions of its files are kept")]
     MissingDirectory,

@@ -141,7 +141,8 @@ impl Reporter {
         if changes.is_complete {
             let skipped: BTreeSet<Skipped> = changes.skipped.into_iter().collect();
             for new in skipped.difference(&self.skipped).filter(|it| !it.why.is_error()) {
-                cx.info(format!("{} is skipped: it {}", shown(&new.path), new.why));
+                let text = format!("{} is skipped: it {}", shown(&new.path), new.why);
+                cx.request(Action::Log { is_warning: new.why == Skip::Compressed, text });
             }
             self.skipped = skipped;
         }
