@@ -70,6 +70,7 @@ impl Provider {
     }
 
     /// Requests the active sources. An error means that the provider has not supplied them.
+    #[allow(clippy::result_large_err, reason = "once per start or reload")]
     pub fn sources(
         &self,
         environment: &Environment<'_>,

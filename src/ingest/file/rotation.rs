@@ -72,7 +72,7 @@ pub(super) fn around_index(name: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Sorts the siblings of one log, oldest first. A date counts before the modification time, which
 /// some programs renew when they compress.
-pub(super) fn age(path: &Path, modified: u64) -> (&[u8], u64, Reverse<(usize, &[u8])>) {
+pub(super) fn age(path: &Path, modified: u64) -> impl Ord + Copy + '_ {
     let stamps = || splits(file_name(path)).into_iter().map(|(_, stamp)| stamp);
     let date = stamps().filter(|it| is_date(it)).max_by_key(|it| it.len()).unwrap_or_default();
     let index = stamps().find(|it| is_index(it)).unwrap_or_default();
