@@ -37,6 +37,8 @@ mod control;
 mod coordination;
 mod demo;
 pub mod fanout;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod http_client;
 pub mod iggy_wire;
 pub mod ingest;

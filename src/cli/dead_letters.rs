@@ -3,7 +3,7 @@
 //! The commands talk only to the destination cluster, so they work with or without a daemon.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
 
-mod progress;
+pub(crate) mod progress;
 mod reader;
 mod replay;
 

@@ -19,7 +19,7 @@ pub(crate) mod command;
 mod config_command;
 mod confirm;
 mod cutover;
-mod dead_letters;
+pub(crate) mod dead_letters;
 mod default_config;
 mod exit;
 mod iggy_connectors;

@@ -20,7 +20,7 @@ pub(crate) mod record;
 mod report;
 mod session;
 pub(crate) mod store;
-mod values;
+pub(crate) mod values;
 mod view;
 mod writer;
 

@@ -167,7 +167,7 @@ pub(super) fn encode_entries(
 }
 
 /// A file's bytes: the header, `body` and the padding.
-pub(super) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
+pub(crate) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
     let mut image = Vec::with_capacity((HEADER_LEN + body.len()).next_multiple_of(BLOCK));
     image.extend_from_slice(&header(version, generation, body));
     image.extend_from_slice(body);

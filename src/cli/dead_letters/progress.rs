@@ -167,6 +167,18 @@ impl Progress {
     }
 }
 
+/// The fuzz target: a file that opens can be saved and opened again, also after its send is added.
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn fuzz(data: &[u8]) -> bool {
+    let Ok(mut progress) = Progress::parse(data) else { return false };
+    if let Some(sending) = progress.sending.clone() {
+        progress.add(sending);
+    }
+    let saved = serde_json::to_vec(&progress).expect("JSON");
+    assert_eq!(Progress::parse(&saved), Ok(progress));
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,8 @@ mod audit;
 mod checkpoint;
 mod dialect;
 mod elasticsearch;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 pub(crate) mod import;
 mod influxdb;
 pub(crate) mod io;

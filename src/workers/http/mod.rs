@@ -12,6 +12,8 @@ mod connection;
 mod credentials;
 mod endpoint;
 mod exchange;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod paths;
 mod pool;
 mod reply;

@@ -7,34 +7,18 @@
 
 mod corpus;
 mod mutate;
+mod runner;
 pub mod targets;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
-use std::{env, fs};
+use std::time::Duration;
 
-use targets::{TARGETS, Target};
+use runner::call;
+use targets::TARGETS;
 
 /// The default duration per target.
 const TIME: Duration = Duration::from_millis(1_500);
-/// The largest input that is made.
-const LARGEST: usize = 1 << 16;
-
-fn number(name: &str) -> Option<u64> {
-    env::var(name).ok().and_then(|text| text.parse().ok())
-}
-
-/// Calls the target, and leaves the input behind if it panics.
-fn call((name, target): Target, input: &[u8], told: &str) {
-    let Err(panic) = catch_unwind(AssertUnwindSafe(|| target(input))) else { return };
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let path = root.join(format!("target/fuzz/{name}-{}", std::process::id()));
-    let written =
-        fs::create_dir_all(root.join("target/fuzz")).and_then(|()| fs::write(&path, input));
-    eprintln!("{name}: {told} breaks a promise; the input is {} ({written:?})", path.display());
-    resume_unwind(panic);
-}
 
 #[test]
 fn every_target_has_a_corpus_and_a_program() {
@@ -49,7 +33,7 @@ fn every_target_has_a_corpus_and_a_program() {
         fs::read_dir(root.join("tests/library/fuzz/crashes")).into_iter().flatten().flatten()
     {
         let name = entry.file_name().into_string().expect("text");
-        assert!(TARGETS.iter().any(|(target, _)| *target == name), "no target {name}");
+        assert!(programs.contains(&format!("name = \"{name}\"")), "no target {name}");
     }
 }
 
@@ -58,11 +42,7 @@ fn every_target_has_a_corpus_and_a_program() {
 #[ignore = "writes .fuzz/corpus"]
 fn recordings_are_written_out() {
     for (name, _) in TARGETS {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(".fuzz/corpus").join(name);
-        fs::create_dir_all(&folder).expect("a folder");
-        for (nth, seed) in corpus::seeds(name).iter().enumerate() {
-            fs::write(folder.join(format!("seed-{nth}")), seed).expect("a file");
-        }
+        runner::write_corpus(name, &corpus::seeds(name));
     }
 }
 
@@ -92,23 +72,8 @@ fn inputs_that_once_broke_a_promise_do_not_any_more() {
 
 #[test]
 fn no_input_breaks_a_promise() {
-    let seed = number("TIDEGATE_SEED").unwrap_or(20_240_229);
-    let time = number("TIDEGATE_FUZZ_SECONDS").map_or(TIME, Duration::from_secs);
-    let only = env::var("TIDEGATE_FUZZ_TARGET").ok();
-    for target in TARGETS.iter().copied().filter(|t| only.as_ref().is_none_or(|only| t.0 == only)) {
-        let seeds = corpus::seeds(target.0);
-        seeds.iter().enumerate().for_each(|(nth, it)| call(target, it, &format!("seed {nth}")));
-        let mut rng = fastrand::Rng::with_seed(seed);
-        let (begun, mut runs) = (Instant::now(), 0_u64);
-        while begun.elapsed() < time {
-            let mut input = seeds[rng.usize(..seeds.len())].clone();
-            mutate::damage(&mut rng, &mut input, &seeds);
-            input.truncate(LARGEST);
-            call(target, &input, &format!("TIDEGATE_SEED={seed}, input {runs}"));
-            runs += 1;
-        }
-        eprintln!("{}: {} recordings, {runs} damaged ones", target.0, seeds.len());
-        assert!(runs > 20, "{} is too slow to find anything: {runs} inputs", target.0);
+    for target in TARGETS {
+        runner::run(target, &corpus::seeds(target.0), TIME);
     }
 }
 

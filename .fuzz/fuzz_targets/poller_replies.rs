@@ -1,0 +1,5 @@
+//! `scripts/fuzz poller_replies`
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| tidegate::fuzz::run("poller_replies", data));

@@ -1,0 +1,5 @@
+//! `scripts/fuzz webhooks`
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| tidegate::fuzz::run("webhooks", data));

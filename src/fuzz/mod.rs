@@ -1,0 +1,67 @@
+//! The fuzz targets of crate-private parsers. The unit tests and the programs in `.fuzz/` run them.
+//!
+//! A target panics if an input breaks a promise, and returns whether a parser has accepted it. One
+//! that needs a module's private items has that part in a `fuzz` of the module.
+
+mod payloads;
+mod sources;
+mod stored;
+#[cfg(test)]
+mod tests;
+
+use crate::config::{Config, RoutedPlan, SystemSecrets};
+
+/// The name, the function, and inputs that it accepts.
+pub type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
+
+/// Every target.
+pub const TARGETS: [Target; 7] = [
+    ("plugin_replies", sources::plugin, sources::plugin_seeds),
+    ("poller_replies", sources::poller, sources::poller_seeds),
+    ("etcd_records", stored::etcd, stored::etcd_seeds),
+    ("log_files", sources::logs, sources::logs_seeds),
+    ("mqtt_packets", sources::mqtt, sources::mqtt_seeds),
+    ("dead_letters", stored::letters, stored::letters_seeds),
+    ("webhooks", payloads::webhook, payloads::webhook_seeds),
+];
+
+/// Gives `data` to the target with this name.
+pub fn run(name: &str, data: &[u8]) {
+    let (_, check, _) = target(name);
+    check(data);
+}
+
+fn target(name: &str) -> Target {
+    TARGETS.into_iter().find(|it| it.0 == name).expect("the name of a target")
+}
+
+/// The first routed source of a configuration.
+fn first_source(text: &str) -> RoutedPlan {
+    let config = Config::parse(text, "fuzz.toml", &SystemSecrets);
+    config.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
+}
+
+/// A source with these keys.
+fn source(keys: &str) -> RoutedPlan {
+    first_source(&format!(
+        "[daemon]\nstate_dir = '/s'\n[clusters.c]\naddress = '127.0.0.1:1'\ntoken = 't'\n\
+         [sources.x]\nto = 'c'\n{keys}"
+    ))
+}
+
+/// A source with these keys and a fixed destination.
+fn bound_source(keys: &str) -> RoutedPlan {
+    source(&format!("stream = 's'\ntopic = 't'\n{keys}"))
+}
+
+/// A source that routes by the field `e.type`.
+fn routing_source() -> RoutedPlan {
+    source(
+        "kind = 'random'\n[sources.x.transforms.route]\ntopic_field = 'e.type'\n\
+         default_stream = 's'\ndefault_topic = 'rest'\nmapping = { a = 'A' }",
+    )
+}
+
+fn texts(all: &[&str]) -> Vec<Vec<u8>> {
+    all.iter().map(|text| text.as_bytes().to_vec()).collect()
+}

@@ -1,0 +1,158 @@
+//! What Tidegate has stored and reads again: the keys and values in etcd, and dead letters.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{first_source, routing_source, texts};
+use crate::cli::dead_letters::progress;
+use crate::config::{RoutedPlan, describe};
+use crate::coordination::record::of_entry;
+use crate::coordination::values::MemberInfo;
+use crate::coordination::{Header, Key, Record, Unit};
+use crate::fanout::admission::judge;
+use crate::fanout::dead_letter::Letter;
+use crate::iggy_wire::build::encode_header;
+use crate::statefile::format;
+use crate::status::group::{GroupStatus, MemberStatus, Owned};
+use crate::status::member_report::{MemberReport, combine};
+use crate::time::UnixMicros;
+
+/// The version of a record, its control file and its state file.
+type Parts = (u8, [Option<Vec<u8>>; 2]);
+
+thread_local! {
+    static LETTER_PLANS: [RoutedPlan; 2] = [routing_source(), table_source()];
+}
+
+/// `data` as a key and as each kind of value.
+pub(super) fn etcd(data: &[u8]) -> bool {
+    let key = str::from_utf8(data).ok().and_then(Key::parse);
+    assert!(key.as_ref().is_none_or(|key| key.to_string().into_bytes() == data));
+    let values = [json::<Header>(data), json::<MemberInfo>(data), report(data), record(data)];
+    key.is_some() || values.contains(&true)
+}
+
+fn json<T: Serialize + DeserializeOwned>(data: &[u8]) -> bool {
+    let Ok(value) = serde_json::from_slice::<T>(data) else { return false };
+    let encoded = serde_json::to_string(&value).expect("JSON");
+    let again: T = serde_json::from_str(&encoded).expect("what was encoded");
+    assert_eq!(serde_json::to_string(&again).expect("JSON"), encoded);
+    true
+}
+
+/// Whatever another owner reports, the source's status is an object that names a member.
+fn report(data: &[u8]) -> bool {
+    let Ok(report) = serde_json::from_slice::<MemberReport>(data) else { return false };
+    let now = UnixMicros(1_767_225_603_000_000);
+    let mut report = report.received(now);
+    let owns = vec![Owned { source: "orders".into(), ..Owned::default() }];
+    let owner = MemberStatus { owns, sends_reports: true, ..MemberStatus::default() };
+    for part in report.sources.values_mut() {
+        assert!(part.lag_as_of <= Some(now.0));
+        part.units_digest = owner.units_digest("orders");
+    }
+    let mut group = GroupStatus { has_lease: true, members: vec![owner], ..GroupStatus::default() };
+    group.reports.insert(String::new(), Arc::new(report));
+    assert!(combine(&group, "orders", None, now).is_none_or(|it| it["member"].is_string()));
+    true
+}
+
+/// A record is refused or survives a round trip, also with checksums that fit its damage.
+fn record(data: &[u8]) -> bool {
+    let (version, parts) = postcard::from_bytes::<Parts>(data).unwrap_or_default();
+    let parts = parts.map(|part| resealed(&part?));
+    let image = format::with_padding(parts[1].as_deref().unwrap_or_default());
+    let unit = match format::decode_up_to(format::LATEST, &image, "") {
+        Ok(file) => match file.state.feeds.first() {
+            Some(entry) => of_entry(&file.state.source, entry),
+            None => Unit::of_source(&file.state.source),
+        },
+        Err(_) => Unit::of_source(&"orders".into()),
+    };
+    let is_read = |bytes: &[u8]| {
+        let Ok(record) = Record::decode(&unit, bytes) else { return false };
+        assert_eq!(Record::decode(&unit, &record.encode()), Ok(record));
+        true
+    };
+    is_read(&postcard::to_allocvec(&(version, parts)).expect("postcard"));
+    is_read(data)
+}
+
+/// Layout: docs/internals/state-format.md.
+fn resealed(part: &[u8]) -> Option<Vec<u8>> {
+    let (header, body) = part.split_at_checked(format::HEADER_LEN)?;
+    let version = u32::from_le_bytes(header[8..12].try_into().ok()?);
+    Some(format::without_padding(&format::seal(version, 7, body)).to_vec())
+}
+
+pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
+    let mut seeds = texts(&[
+        "members/000000000000001f",
+        "state/orders/a%2Fb/100%25/copy/t/7",
+        r#"{"moving":"h:/s","edits":2,"hold":{"cut_over":"h:/s"}}"#,
+        r#"{"profile":{"name":"a","home":"h:/s"},"sources":{"orders":{"digest":"d"}}}"#,
+    ]);
+    seeds.push(include_bytes!("../../tests/golden/state/v1.report").to_vec());
+    seeds.push(include_bytes!("../../tests/golden/state/v1.record").to_vec());
+    let golden = include_bytes!("../../tests/golden/state/v7.state");
+    let mut file = format::decode_up_to(format::LATEST, golden, "").expect("a state file");
+    file.state.feeds.clear();
+    seeds.push(Record { file: Some(file), ..Record::default() }.encode().to_vec());
+    seeds
+}
+
+/// A source that routes and partitions rows by their columns.
+fn table_source() -> RoutedPlan {
+    let text = describe::starter("postgres_poll", "/s").expect("a starter file");
+    let text = text.replace("stream = \"shop\"\ntopic = \"outbox\"\n", "");
+    first_source(&format!(
+        "{text}\n[sources.poll.routing]\ndefault_stream = 's'\ndefault_topic = 't'\n\
+         topic_column = 'kind'\npartition_key_column = 'part'"
+    ))
+}
+
+/// `data` as a replay's progress, and as a letter: a line of payload, then the headers.
+pub(super) fn letters(data: &[u8]) -> bool {
+    let mut parts = data.splitn(2, |byte| *byte == b'\n');
+    let (payload, headers) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let letter = Letter::parse(payload, headers);
+    assert!(headers.starts_with(letter.own_headers));
+    if letter.reason().is_some() {
+        // A replayed message that is refused again keeps its own headers.
+        let mut again = letter.own_headers.to_vec();
+        encode_header(&mut again, "tidegate_reason", "unknown");
+        assert_eq!(Letter::parse(payload, &again).own_headers, letter.own_headers);
+    }
+    let mut is_accepted = progress::fuzz(data);
+    LETTER_PLANS.with(|plans| {
+        for plan in plans {
+            let Ok((to, _)) = letter.route(&plan.delivery) else { continue };
+            let admission = &plan.delivery.routing.admission;
+            assert!(letter.reason().is_some());
+            assert!(judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).is_ok());
+            is_accepted = true;
+        }
+    });
+    is_accepted
+}
+
+pub(super) fn letters_seeds() -> Vec<Vec<u8>> {
+    let mut letter = br#"{"e":{"type":"a"},"data":{"kind":"login","part":3}}"#.to_vec();
+    letter.push(b'\n');
+    for (key, value) in [
+        ("own", "header"),
+        ("tidegate_reason", "unknown"),
+        ("tidegate_stream", "old"),
+        ("tidegate_topic", "older"),
+        ("tidegate_source", "x"),
+        ("tidegate_table", "public.outbox"),
+        ("tidegate_match", "a"),
+        ("tidegate_routed_by", "topic_field=e.type"),
+        ("tidegate_partition", "hash 7"),
+    ] {
+        encode_header(&mut letter, key, value);
+    }
+    vec![letter, include_bytes!("../../tests/data/hooks.replayed").to_vec()]
+}

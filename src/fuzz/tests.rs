@@ -1,0 +1,72 @@
+//! Runs each target on the inputs that once broke it, its seeds, and mutations of those.
+#![allow(clippy::disallowed_methods, reason = "the runner has files and a clock")]
+
+#[path = "../../tests/library/fuzz/mutate.rs"]
+mod mutate;
+#[path = "../../tests/library/fuzz/runner.rs"]
+mod runner;
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::{TARGETS, run, target};
+
+fn fuzz(name: &str) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    assert!(root.join(format!(".fuzz/fuzz_targets/{name}.rs")).is_file(), "no program");
+    let (_, check, seeds) = target(name);
+    let mut seeds = seeds();
+    for (nth, seed) in seeds.iter().enumerate() {
+        assert!(check(seed), "{name} refuses seed {nth}");
+    }
+    let crashes = fs::read_dir(root.join("tests/library/fuzz/crashes").join(name));
+    for entry in crashes.into_iter().flatten().flatten() {
+        seeds.push(fs::read(entry.path()).expect("a file"));
+    }
+    runner::run((name, |data: &[u8]| run(name, data)), &seeds, Duration::from_millis(500));
+}
+
+/// `scripts/fuzz` runs this.
+#[test]
+#[ignore = "writes .fuzz/corpus"]
+fn recordings_are_written_out() {
+    for (name, _, seeds) in TARGETS {
+        runner::write_corpus(name, &seeds());
+    }
+}
+
+#[test]
+fn plugin_replies() {
+    fuzz("plugin_replies");
+}
+
+#[test]
+fn poller_replies() {
+    fuzz("poller_replies");
+}
+
+#[test]
+fn etcd_records() {
+    fuzz("etcd_records");
+}
+
+#[test]
+fn log_files() {
+    fuzz("log_files");
+}
+
+#[test]
+fn mqtt_packets() {
+    fuzz("mqtt_packets");
+}
+
+#[test]
+fn dead_letters() {
+    fuzz("dead_letters");
+}
+
+#[test]
+fn webhooks() {
+    fuzz("webhooks");
+}
