@@ -47,7 +47,9 @@ impl Trusted {
 /// A client of `https://` URLs. A failure of TLS is an I/O error of the kind `InvalidData`.
 pub(super) fn agent(config: Config, trusted: &Trusted) -> Result<Agent, String> {
     let trust = trusted.load().map_err(|TlsError { why, .. }| {
-        format!("no certificate to trust: {why}; pass the daemon's authority to --ca-file")
+        let advice = "pass the daemon's authority to --ca-file, or use the daemon's working \
+                      directory if cert_file is relative";
+        format!("no certificate to trust: {why}; {advice}")
     })?;
     let connector = ().chain(TcpConnector::default()).chain(TlsConnector(trust));
     Ok(Agent::with_parts(config, connector, DefaultResolver::default()))
@@ -144,7 +146,10 @@ fn explain(TlsError { fault, why }: TlsError) -> Error {
     let advice = match fault {
         TlsFault::WrongAuthority => "pass the authority of the daemon's certificate to --ca-file",
         TlsFault::WrongName => "pass a name that the certificate has to --admin",
-        TlsFault::WrongTime | TlsFault::BadCertificate => "renew the cert_file of [admin.tls]",
+        TlsFault::WrongTime => "renew the cert_file of [admin.tls]",
+        TlsFault::BadCertificate => {
+            "if the daemon's certificate is self-signed, pass it to --ca-file; else replace it"
+        }
         _ => "if the daemon runs without [admin.tls], pass an http:// address to --admin",
     };
     io::Error::new(io::ErrorKind::InvalidData, format!("TLS fails: {why}; {advice}")).into()
