@@ -2,7 +2,8 @@
 //!
 //! A letter holds its payload after the transforms, which may have removed the values that routed
 //! it. So its headers keep those values, and say which settings read them. A replay uses them while
-//! the settings are the same, and otherwise reads the payload. It applies no field transform.
+//! the settings are the same, and otherwise reads the payload. It applies no field transform, and
+//! encodes only a payload that `encode` has refused.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,7 @@ use serde_json::Value;
 use super::admission::{Reason, judge};
 use super::partition::{self, PartitionRequest};
 use super::route::{BoundRoute, Columns};
-use super::transform::selected_text;
+use super::transform::{encode, selected_text};
 use crate::batch::TopicName;
 use crate::config::{
     DeliveryPlan, MqttFilter, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan,
@@ -31,6 +32,7 @@ const PARTITION: &str = "tidegate_partition";
 const ROUTED_BY: &str = "tidegate_routed_by";
 const KEYED_BY: &str = "tidegate_keyed_by";
 const CAP: &str = "tidegate_max_destinations";
+const UNENCODED: &str = "tidegate_unencoded";
 /// Why a letter stays, apart from a [`Reason`].
 const NO_DESTINATION: &str = "no_destination";
 
@@ -57,6 +59,11 @@ pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Col
         PartitionRequest::Id(id) => format!("id {id}"),
     };
     encode_header(out, PARTITION, &partition);
+}
+
+/// Says that the payload has passed every transform except `encode`.
+pub(super) fn write_unencoded(out: &mut Vec<u8>) {
+    encode_header(out, UNENCODED, "true");
 }
 
 /// What a route was bound for.
@@ -133,6 +140,21 @@ impl<'a> Letter<'a> {
         self.header(SOURCE)
     }
 
+    /// Whether `encode` has refused the payload.
+    pub fn is_unencoded(&self) -> bool {
+        self.header(UNENCODED).is_some()
+    }
+
+    /// The payload as `plan` encodes it. `None` if it still does not fit.
+    pub fn encoded(&self, plan: &DeliveryPlan, origin_us: u64) -> Option<Vec<u8>> {
+        let Some(Transform::Encode(encoding)) = plan.transforms.last() else {
+            return Some(self.payload.to_vec());
+        };
+        let mut out = Vec::new();
+        encode(encoding, self.payload, origin_us, &mut out).ok()?;
+        Some(out)
+    }
+
     /// Where the message was meant to go.
     pub fn meant(&self) -> Option<TopicName> {
         Some(TopicName::new(self.header("tidegate_stream")?, self.header("tidegate_topic")?))
@@ -148,7 +170,9 @@ impl<'a> Letter<'a> {
     pub fn route(&self, plan: &DeliveryPlan) -> Result<(TopicName, PartitionRequest), &'a str> {
         let reason = self.reason().ok_or("not_a_dead_letter")?;
         // A letter with any other reason may lack its payload, or a transform.
-        if !Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason) {
+        let is_whole =
+            Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason);
+        if !is_whole && !self.is_unencoded() {
             return Err(reason);
         }
         let to = match plan.route() {
@@ -180,7 +204,8 @@ impl<'a> Letter<'a> {
         let is_route = |it: &Transform| matches!(it, Transform::Route(_));
         let may_lack = selector.header().is_some() || !plan.transforms.iter().all(is_route);
         if recorded.is_none() && is_same && may_lack {
-            return self.meant();
+            // `on_missing_destination` has not seen a message that `encode` refused.
+            return if self.is_unencoded() { default(&plan.routing) } else { self.meant() };
         }
         let read = || selected_text(plan, selector, (self.payload, self.own_headers));
         match recorded.or_else(|| String::from_utf8(read()?).ok()) {

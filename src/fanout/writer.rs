@@ -10,7 +10,7 @@ use std::convert::Infallible;
 
 pub(crate) use self::list::{Admitted, Refusal};
 use super::admission::{Disposition, Reason, disposition, reason_headers};
-use super::dead_letter::{write_origin, write_source};
+use super::dead_letter::{write_origin, write_source, write_unencoded};
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
@@ -252,19 +252,25 @@ impl<'a> BatchWriter<'a> {
         }
     }
 
-    /// Holds, drops or dead-letters a message that a transform refuses, and so has no payload.
+    /// Holds, drops or dead-letters a message that a transform refuses.
     #[cold]
     fn refuse_unreadable<M: Message>(
         &mut self,
         route: &BoundRoute,
-        mut message: M,
+        mut message: &mut Prepared<'_, M>,
     ) -> Result<(), M::Error> {
         let (dest, headers) = match self.place_unreadable() {
             (Disposition::Keep, Some(dest)) => {
                 self.hold(route, dest, &mut message);
                 (dest, Vec::new())
             }
-            (_, Some(dest)) => (dest, self.dead_letter_headers(route, &message, UNREADABLE)),
+            (_, Some(dest)) => {
+                let mut headers = self.dead_letter_headers(route, &message, UNREADABLE);
+                if message.decisions.refused.is_some_and(|it| it.transform == "encode") {
+                    write_unencoded(&mut headers);
+                }
+                (dest, headers)
+            }
             (_, None) => {
                 self.log_first(route, &message, UNREADABLE, true);
                 self.record((Outcome::Dropped, UNREADABLE), route, &message);

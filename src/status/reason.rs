@@ -361,8 +361,8 @@ reasons! {
     UNREADABLE = Degraded "unreadable",
         "drop such messages: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>; or send them with all their fields: \
-         set on_unreadable to \"pass\" in the transform that the detail names, and \
-         <reload><at-origin>";
+         set on_unreadable to \"pass\" in the field transform that the detail names, and \
+         <reload>; or correct the Avro schema if the detail names encode, and <reload><at-origin>";
     /// A destination's circuit breaker is open.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "remove the cause of the destination's error in the detail; the daemon retries after \

@@ -21,6 +21,7 @@ use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::Letter;
 use crate::fanout::ensure::{Ensure, Outcome, Recipe, TopicFacts, durability_problem};
+use crate::fanout::transform::UNREADABLE;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::status::outcomes::printable;
@@ -73,7 +74,8 @@ impl Replay<'_> {
         while let Some((from, records)) =
             reader.next(self.cluster, &self.progress).await.map_err(peer)?
         {
-            for ((to, partition), letters) in self.group(from, &records).await? {
+            let encoded = encode_refused(&records, self.plan);
+            for ((to, partition), letters) in self.group(from, &records, &encoded).await? {
                 let mut rest = &letters[..];
                 while !rest.is_empty() {
                     let batch;
@@ -114,16 +116,30 @@ impl Replay<'_> {
     }
 
     /// Routes the letters of one poll, and counts those that stay.
-    async fn group<'a>(&mut self, from: u32, records: &'a [Record]) -> Result<Groups<'a>, Failure> {
+    async fn group<'a>(
+        &mut self,
+        from: u32,
+        records: &'a [Record],
+        encoded: &'a BTreeMap<u64, Vec<u8>>,
+    ) -> Result<Groups<'a>, Failure> {
         let mut groups = Groups::new();
         for message in records.iter().flat_map(Record::messages) {
             if self.progress.has(from, message.offset) || self.target.is_foreign(&message) {
                 continue;
             }
             let letter = Letter::parse(message.payload, message.user_headers);
+            let payload = match encoded.get(&message.offset) {
+                Some(payload) => payload.as_slice(),
+                None if letter.is_unencoded() => {
+                    *self.kept.entry(UNREADABLE.to_owned()).or_default() += 1;
+                    continue;
+                }
+                None => message.payload,
+            };
             match self.place(&letter, from).await? {
                 Ok(place) => {
-                    let restored = MessageView { user_headers: letter.own_headers, ..message };
+                    let restored =
+                        MessageView { payload, user_headers: letter.own_headers, ..message };
                     groups.entry(place).or_default().push(restored);
                 }
                 Err(reason) => *self.kept.entry(reason).or_default() += 1,
@@ -259,6 +275,20 @@ impl Replay<'_> {
         });
         Output { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } }
     }
+}
+
+/// The new payloads of the letters that `encode` has refused and now accepts, by offset.
+fn encode_refused(records: &[Record], plan: &DeliveryPlan) -> BTreeMap<u64, Vec<u8>> {
+    let mut encoded = BTreeMap::new();
+    for message in records.iter().flat_map(Record::messages) {
+        let letter = Letter::parse(message.payload, message.user_headers);
+        if letter.is_unencoded()
+            && let Some(payload) = letter.encoded(plan, message.origin_timestamp)
+        {
+            encoded.insert(message.offset, payload);
+        }
+    }
+    encoded
 }
 
 /// How many of these letters, at least one, fit into one batch by their size and origin times.

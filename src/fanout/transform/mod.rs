@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+pub(super) use self::encode::encode;
 use self::fields::Editor;
 use self::object::{Change, Object, ObjectBuffers};
 pub(crate) use self::prepared::Prepared;
@@ -232,7 +233,7 @@ impl Transforms {
                 },
                 Transform::Encode(encoding) => {
                     let mut out = scratch.take_buffer();
-                    let result = encode::encode(encoding, payload, input.identity.1, &mut out);
+                    let result = encode(encoding, payload, input.identity.1, &mut out);
                     observe(result.map_or_else(Outcome::Unreadable, |()| Outcome::Rewritten));
                     decisions.refused = result.err().and_then(unreadable);
                     let free = if result.is_ok() { rewritten.replace(out) } else { Some(out) };

@@ -89,3 +89,22 @@ fn a_send_with_an_unknown_outcome_is_neither_repeated_nor_lost() {
     }
     assert_eq!(rig.payloads("new"), [r#"{"data":0}"#, r#"{"data":1}"#]);
 }
+
+#[test]
+fn a_letter_that_did_not_fit_its_avro_schema_is_encoded_by_the_corrected_one() {
+    let with_type = |kind: &str| {
+        let fields = json!([{ "name": "data", "type": kind }]);
+        let schema = json!({ "type": "record", "name": "R", "fields": fields });
+        let keys = keys("new", &["new"]);
+        format!("{keys}\n[sources.hooks.transforms.encode]\nformat = 'avro'\nschema = '{schema}'")
+    };
+    let rig = Rig::new(&with_type("string"));
+    let _daemon = rig.start();
+    post(&rig, "late", 1);
+    post(&rig, "never", 2);
+    replay(&rig, "replay", [0, 2]);
+    rig.configure(&[("hooks", "/events", &with_type("int"))]);
+    replay(&rig, "replay", [1, 1]);
+    replay(&rig, "replay", [0, 1]);
+    assert_eq!(rig.payloads("new"), ["\u{2}"]);
+}
