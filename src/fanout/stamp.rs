@@ -69,6 +69,14 @@ impl Stamp {
     }
 }
 
+/// Whether these bytes are whole headers. Those that a client has encrypted are not.
+pub(crate) fn can_follow(mut headers: &[u8]) -> bool {
+    while let Some(rest) = after_field(headers).and_then(after_field) {
+        headers = rest;
+    }
+    headers.is_empty()
+}
+
 /// Where the last stamp begins.
 fn find(headers: &[u8]) -> Option<usize> {
     let (mut rest, mut found) = (headers, None);
@@ -104,6 +112,7 @@ mod tests {
         Stamp { tag: 1, ..STAMP }.write(&mut written, 7);
         STAMP.write(&mut written, 7);
         assert_eq!(written, expected);
+        assert!(can_follow(&written[7..]) && can_follow(b"") && !can_follow(b"ciphertext"));
         encode_header(&mut written, "tidegate_reason", "too_large");
         assert_eq!(Stamp::read(&written[7..]), Some(STAMP));
     }

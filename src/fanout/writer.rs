@@ -42,6 +42,11 @@ pub(crate) trait Message: Columns {
         Position::stable(self.identity().0)
     }
 
+    /// The user headers cannot be parsed, so one more would damage them.
+    fn has_opaque_headers(&self) -> bool {
+        false
+    }
+
     /// The payload, if the source has it as bytes already.
     fn payload(&self) -> Option<&[u8]> {
         None
@@ -528,9 +533,13 @@ impl<'a> BatchWriter<'a> {
     }
 
     #[inline(always)]
-    fn stamp(&self, message: &mut impl Message) -> Option<Stamp> {
-        let tag = self.producer.once.as_ref()?.tag();
-        Some(Stamp { tag, position: message.position() })
+    fn stamp(&mut self, message: &mut impl Message) -> Option<Stamp> {
+        let once = self.producer.once.as_mut()?;
+        if message.has_opaque_headers() {
+            once.handle_unstamped();
+            return None;
+        }
+        Some(Stamp { tag: once.tag(), position: message.position() })
     }
 
     /// Holds a message that fits no frame, or writes a dead letter that names it.

@@ -232,6 +232,10 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         self.message.row.position().mixed(difference)
     }
 
+    fn has_opaque_headers(&self) -> bool {
+        self.message.row.has_opaque_headers()
+    }
+
     fn payload(&self) -> Option<&[u8]> {
         self.payload.as_deref().or_else(|| self.message.row.payload())
     }

@@ -28,6 +28,7 @@ use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
 use self::position::{Cursor, FORMAT, Position};
 use self::upstream::{Effect, Page, Step, Upstream};
+use super::history::fingerprint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Oversized, Polled, Source, SourceError, SourceStatus,
@@ -366,12 +367,19 @@ impl Message for Copied<'_> {
         (self.view.id, self.view.origin_timestamp)
     }
 
-    /// Upstream ids may be 0, or repeat.
+    /// Upstream ids may be 0 or repeat, and a purge or a crash gives offsets out again.
     fn position(&mut self) -> stamp::Position {
         let names = [&*self.topic.stream, &*self.topic.topic, self.key];
         let hash = |seed, name: &&str| XxHash3_64::oneshot_with_seed(seed, name.as_bytes());
-        let (seed, offset) = (names.iter().fold(0, hash), self.view.offset.to_le_bytes());
-        stamp::Position::stable(XxHash3_128::oneshot_with_seed(seed, &offset) ^ self.view.id)
+        let (seed, view) = (names.iter().fold(0, hash), &self.view);
+        let fields = [view.offset, view.origin_timestamp, fingerprint(view).hash];
+        let fields = fields.map(u64::to_le_bytes);
+        let place = XxHash3_128::oneshot_with_seed(seed, fields.as_flattened());
+        stamp::Position::stable(place ^ view.id)
+    }
+
+    fn has_opaque_headers(&self) -> bool {
+        !stamp::can_follow(self.view.user_headers)
     }
 
     fn payload(&self) -> Option<&[u8]> {

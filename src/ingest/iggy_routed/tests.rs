@@ -374,3 +374,17 @@ fn the_offsets_of_iggys_connector_are_continued() {
     rig.crash();
     assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[6, 7][..]));
 }
+
+#[test]
+fn another_message_with_the_same_offset_and_id_has_another_position() {
+    let topic = TopicName::new("s", "t");
+    let position = |view| Copied { topic: &topic, key: "0", view }.position();
+    let view =
+        MessageView { offset: 5, id: 7, origin_timestamp: 1, payload: b"old", user_headers: &[] };
+    let others = [
+        MessageView { payload: b"new", ..view },
+        MessageView { origin_timestamp: 2, ..view },
+        MessageView { offset: 6, ..view },
+    ];
+    assert!(!others.map(position).contains(&position(view)));
+}

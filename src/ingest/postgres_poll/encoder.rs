@@ -33,6 +33,8 @@ use crate::time::UnixMicros;
 pub(super) struct PageRow<'a> {
     pub id: u128,
     pub key: &'a [u8],
+    /// The key, followed by the row's `xmin` if that is read.
+    pub versioned: &'a [u8],
     /// The columns of the message.
     pub values: Values<'a>,
     /// The size of a row that was too large to read, of which only the key is known.
@@ -120,14 +122,15 @@ impl RowEncoder {
         page_row: PageRow<'_>,
         deferred: &BTreeSet<DestId>,
     ) -> Result<bool, SourceError> {
-        let PageRow { id, key, values, unread } = page_row;
+        let PageRow { id, key, versioned, values, unread } = page_row;
         match unread {
             None if self.has_values => {}
             None => self.build_tuple(values)?,
             Some(_) => self.build_key_tuple(key)?,
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
-        let message = RowMessage { row: &row, envelope: &mut self.envelope, id, key };
+        let (envelope, ids) = (&mut self.envelope, self.ids);
+        let message = RowMessage { row: &row, envelope, id, key, ids, versioned };
         let appended = match &self.labels {
             None => write(batch, &self.route, message, unread, deferred),
             Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
@@ -286,6 +289,8 @@ struct RowMessage<'r> {
     envelope: &'r mut Envelope,
     id: u128,
     key: &'r [u8],
+    ids: RowIds,
+    versioned: &'r [u8],
 }
 
 impl Message for RowMessage<'_> {
@@ -297,10 +302,11 @@ impl Message for RowMessage<'_> {
         (self.id, self.row.tx.commit_time_us.cast_unsigned())
     }
 
-    /// An update can keep the key and the tracking value, and with them the id.
+    /// An update can keep the key and the tracking value, and restore earlier values. Its id then
+    /// depends on what was sent before, so it may differ in a replay.
     fn position(&mut self) -> Position {
         let values = self.row.new.map_or(&[][..], |tuple| tuple.wire());
-        Position::stable(self.id ^ XxHash3_128::oneshot(values))
+        Position::stable(self.ids.id(self.versioned) ^ XxHash3_128::oneshot(values))
     }
 
     #[inline(always)]
@@ -330,5 +336,27 @@ impl Columns for RowMessage<'_> {
     #[inline]
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.row.text(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_follows_the_version_of_a_row_and_not_its_id() {
+        let mut relations = Relations::new(Tables::All, false);
+        let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
+        relations.define(7, "public", "t", 0, drafts.into_iter()).unwrap();
+        let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };
+        let (row, ids) = (row(relations.get(7).unwrap(), tx), RowIds::new("public", "t", 0));
+        let form = crate::config::EnvelopePlan::Record;
+        let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
+        let mut envelope = Envelope::new(options);
+        let [first, replayed, updated] = [(1, "k1"), (2, "k1"), (1, "k2")].map(|(id, text)| {
+            let (envelope, versioned) = (&mut envelope, text.as_bytes());
+            RowMessage { row: &row, envelope, id, key: b"k", ids, versioned }.position()
+        });
+        assert!(first == replayed && first != updated);
     }
 }

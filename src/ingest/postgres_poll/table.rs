@@ -454,7 +454,8 @@ impl Table {
             page.is_cut = true;
             return Ok(());
         }
-        let version = &wire[..key.len() + if is_destructive { xmin.len() } else { 0 }];
+        let versioned = &wire[..key.len() + xmin.len()];
+        let version = if is_destructive { versioned } else { key };
         let (id, cursor) = (encoder.ids.id(version), &mut progress.cursor);
         let (id, is_sent, entry) = if is_destructive {
             (id, unacked.is_sent(id), None)
@@ -470,7 +471,8 @@ impl Table {
                 .unwrap_or_else(|| rule.version(wire, layout.key.len(), layout.hidden_columns()));
             rule.recognize(cursor, (encoder.ids, key), (value, version))
         };
-        let (row, before) = (PageRow { id, key, values, unread }, batch.producer().open_messages());
+        let row = PageRow { id, key, versioned, values, unread };
+        let before = batch.producer().open_messages();
         let is_appended = !is_sent && encoder.append(batch, row, unacked.deferred())?;
         if is_appended {
             (self.pass, self.has_sent) = (Some(self.pass.unwrap_or(0) + 1), true);

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use self::partition::Partition;
-use self::topic::{READ_BYTES, Save, Shared, Topic};
+use self::topic::{NOT_REPLAYED, READ_BYTES, Save, Shared, Topic};
 use super::refresh::Refresh;
 use super::topics::LookupCtx;
 use super::{ProducerRequest, Token};
@@ -82,7 +82,11 @@ pub(crate) struct ExactlyOnce {
     retagged_below: Option<u64>,
     /// When the current period began, and the acked batches by then.
     period: (Millis, u64),
+    /// The periods with progress since the last match, and all periods since the first of those.
     quiet_periods: u32,
+    waited_periods: u32,
+    /// A message of the current period has no stamp.
+    has_unstamped: bool,
     skipped: u64,
 }
 
@@ -108,6 +112,14 @@ impl ExactlyOnce {
 
     pub fn set_settle(&mut self, settle: Duration) {
         self.shared.settle = settle;
+    }
+
+    /// A message is sent without a stamp, so no read will find it.
+    pub fn handle_unstamped(&mut self) {
+        if !std::mem::replace(&mut self.has_unstamped, true) {
+            let why = "a message has encrypted or damaged user headers, and cannot be recognised";
+            self.shared.doubts.push(why.to_owned());
+        }
     }
 
     /// `covered` gives the batch below which the checkpoint covers a destination's messages.
@@ -190,9 +202,14 @@ impl ExactlyOnce {
         if now.since(began_at) < IDLE {
             return;
         }
-        self.period = (now, acked);
-        let has_moved = acked > acked_before && self.shared.room < MAX_FOUND;
-        self.quiet_periods += u32::from(has_moved);
+        (self.period, self.has_unstamped) = ((now, acked), false);
+        let has_unmatched = self.shared.room < MAX_FOUND;
+        self.waited_periods = if self.quiet_periods == 0 { 0 } else { self.waited_periods + 1 };
+        // A source with little traffic may still replay the messages, so they are kept.
+        if has_unmatched && self.waited_periods == QUIET_PERIODS {
+            self.shared.doubts.push(NOT_REPLAYED.to_owned());
+        }
+        self.quiet_periods += u32::from(has_unmatched && acked > acked_before);
         for topic in self.topics.values_mut() {
             if self.quiet_periods >= QUIET_PERIODS {
                 topic.expire(&mut self.shared, batches);

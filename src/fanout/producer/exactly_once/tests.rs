@@ -16,6 +16,9 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// The id of every message, as with an `id_column`.
 const ID: u128 = 77;
 
+/// The event whose user headers are encrypted.
+const ENCRYPTED: u128 = 999;
+
 /// A topic, and the number of an event. Those from 1000 on are rows of a snapshot.
 struct Event(&'static str, u128);
 
@@ -34,6 +37,10 @@ impl writer::Message for Event {
 
     fn position(&mut self) -> Position {
         if self.1 < 1000 { Position::stable(self.1 << 1) } else { Position::unstable(self.1 << 1) }
+    }
+
+    fn has_opaque_headers(&self) -> bool {
+        self.1 == ENCRYPTED
     }
 
     fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
@@ -433,6 +440,29 @@ fn snapshot_rows_and_messages_that_are_not_replayed_are_reported() {
     world.run(1);
     world.assert_doubted(&[1000, 1, 2, 1001], "not replayed");
     assert_eq!(world.once().shared.room, MAX_FOUND);
+}
+
+#[test]
+fn a_replay_that_differs_is_reported_although_no_traffic_follows() {
+    let mut world = World::new(1);
+    world.send(&[1, 2]);
+    world.restart();
+    world.send(&[3]);
+    for _ in 0..=QUIET_PERIODS {
+        world.now = world.now + IDLE;
+        let now = world.now;
+        world.once().handle_timeout(now, 1, 1);
+    }
+    world.send(&[2]);
+    world.assert_doubted(&[1, 2, 3], "not replayed");
+}
+
+#[test]
+fn encrypted_headers_get_no_stamp_and_are_reported_once() {
+    let mut world = World::new(1);
+    world.send(&[ENCRYPTED, 1, ENCRYPTED]);
+    world.assert_doubted(&[1], "encrypted");
+    assert_eq!((world.log("a", 0).end, world.doubts.len()), (3, 1));
 }
 
 #[test]

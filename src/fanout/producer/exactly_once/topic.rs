@@ -21,6 +21,7 @@ const FIRST_COUNT: u32 = 256;
 const PAUSE: Duration = Duration::from_millis(250);
 /// A log may look too short for this many times `settle`, as while its server starts.
 const SETTLES_OF_GRACE: u32 = 5;
+pub(super) const NOT_REPLAYED: &str = "the source has not replayed its messages unchanged";
 
 /// Whether the saved offsets allow a send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -142,7 +143,7 @@ impl Topic {
     /// Gives up the partitions with found messages, which the source has not read again.
     pub fn expire(&mut self, shared: &mut Shared, batches: u64) {
         while let Some(&(id, _)) = self.found.values().next() {
-            self.doubt(shared, (id, batches), "the source has not replayed its messages unchanged");
+            self.doubt(shared, (id, batches), NOT_REPLAYED);
         }
     }
 

@@ -419,6 +419,14 @@ impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
         let id = self.renderer.ids.id(self.row.tx.final_lsn, self.row.ordinal | flag);
         (id, u64::try_from(self.row.tx.commit_time_us).unwrap_or(0))
     }
+
+    /// A server that was restored from a copy of its disk writes other commits at the same LSNs.
+    #[inline(always)]
+    pub fn position_with(&mut self, flag: u64) -> Position {
+        let (id, time_us) = self.identity_with(flag);
+        let hash = id ^ (u128::from(time_us) << 1);
+        if self.row.is_of_snapshot() { Position::unstable(hash) } else { Position::stable(hash) }
+    }
 }
 
 impl Message for RowMessage<'_, '_, '_> {
@@ -432,8 +440,7 @@ impl Message for RowMessage<'_, '_, '_> {
 
     #[inline(always)]
     fn position(&mut self) -> Position {
-        let (id, _) = self.identity();
-        if self.row.is_of_snapshot() { Position::unstable(id) } else { Position::stable(id) }
+        self.position_with(0)
     }
 
     #[inline(always)]
@@ -509,6 +516,22 @@ mod tests {
         let mut tuple = TupleBuilder::new();
         columns.iter().for_each(|column| tuple.column(*column).unwrap());
         tuple
+    }
+
+    #[test]
+    fn another_commit_at_the_same_lsn_has_another_position() {
+        let mut relations = Relations::new(Tables::All, false);
+        let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
+        relations.define(7, "public", "t", b'f', drafts.into_iter()).unwrap();
+        let form = crate::config::EnvelopePlan::Record;
+        let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
+        let (mut renderer, relation) = (Renderer::new(options), relations.get(7).unwrap());
+        let [first, replayed, other] = [3, 3, 4].map(|commit_time_us| {
+            let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us };
+            let row = Row { relation, op: Op::Insert, new: None, old: None, tx, ordinal: 0 };
+            RowMessage::new(&row, &mut renderer).position()
+        });
+        assert!(first == replayed && first != other);
     }
 
     #[test]

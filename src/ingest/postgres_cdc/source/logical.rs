@@ -2,12 +2,13 @@
 
 use std::convert::Infallible;
 
-use twox_hash::XxHash3_64;
+use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::encoder::RowEncoder;
 use super::reader::{ReadError, Signal};
 use crate::batch::TopicName;
 use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
@@ -102,7 +103,7 @@ impl LogicalMessages {
             encoder.debezium().map(|it| it.message((name.as_str(), content), lsn, tx, time_us));
         let payload = event.as_deref().unwrap_or(content);
         let id = encoder.id(inside, ORDINAL);
-        let message = Emitted { prefix: name, payload, lsn, tx, id, time_us, encoder };
+        let message = Emitted { prefix: name, content, payload, lsn, tx, id, time_us, encoder };
         match unread {
             Some(size) => batch.refuse(route, message, size as usize),
             None if payload.is_empty() => {
@@ -132,6 +133,7 @@ impl LogicalMessages {
 /// A logical message as a message for Iggy.
 struct Emitted<'a> {
     prefix: &'a str,
+    content: &'a [u8],
     payload: &'a [u8],
     lsn: Lsn,
     tx: Option<TxHead>,
@@ -145,6 +147,11 @@ impl Message for Emitted<'_> {
 
     fn identity(&mut self) -> (u128, u64) {
         (self.id, u64::try_from(self.time_us).unwrap_or(0))
+    }
+
+    /// A server that was restored from a copy of its disk writes other messages at the same LSNs.
+    fn position(&mut self) -> Position {
+        Position::stable(self.id ^ XxHash3_128::oneshot(self.content))
     }
 
     fn payload(&self) -> Option<&[u8]> {

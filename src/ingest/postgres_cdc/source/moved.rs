@@ -9,6 +9,7 @@
 
 use super::encoder::RowMessage;
 use crate::fanout::route::Columns;
+use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
@@ -24,6 +25,10 @@ impl<'r, 's, 'a> Message for MovedRow<'r, 's, 'a> {
 
     fn identity(&mut self) -> (u128, u64) {
         self.0.identity_with(ORDINAL_FLAG)
+    }
+
+    fn position(&mut self) -> Position {
+        self.0.position_with(ORDINAL_FLAG)
     }
 
     fn write_payload(
