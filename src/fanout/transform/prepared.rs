@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use twox_hash::XxHash3_128;
+
 use super::split::element_id;
 use super::{Decisions, Input, Outcome, Scratch};
 use crate::config::Transform;
@@ -225,11 +227,13 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         }
     }
 
-    /// The elements of a split differ by their number, since a replay may give them other ids.
+    /// An element's position covers its bytes, because a replay may split another array.
     fn position(&mut self) -> Position {
-        let number = self.split.as_ref().map(|split| split.taken);
-        let difference = number.map_or(0, |number| element_id((1, 0), number, &[]));
-        self.message.row.position().mixed(difference)
+        let position = self.message.row.position();
+        let Some(split) = self.split.as_deref() else { return position };
+        let whole = split.whole.as_deref().or(self.message.row.payload()).unwrap_or_default();
+        let range = split.elements[..split.taken].last().cloned().unwrap_or_default();
+        position.mixed(XxHash3_128::oneshot_with_seed(split.taken as u64, &whole[range]))
     }
 
     fn has_opaque_headers(&self) -> bool {

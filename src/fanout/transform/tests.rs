@@ -469,3 +469,17 @@ fn unparsed_payloads_are_logged_ever_more_rarely() {
     let log = format!("{:?}", rig.producer.take_notices());
     assert_eq!(log.matches("unparsed_payload: delete_fields").count(), 2, "{log}");
 }
+
+#[test]
+fn the_elements_of_another_array_have_other_positions() {
+    let positions = |path: &str| {
+        let (rig, mut scratch) = (Rig::new(&format!("split.path = {path:?}")), Scratch::default());
+        let message = Bytes(2, br#"{"x":[1,1],"y":[2,1]}"#);
+        let Ok(mut it) = Prepared::new(&rig.route, message, &mut scratch, |_, _| {});
+        let first = Message::position(&mut &mut it);
+        assert!(it.next_element(&mut scratch, |_, _| {}));
+        (first, Message::position(&mut &mut it))
+    };
+    let (x, y) = (positions("x"), positions("y"));
+    assert!(x.0 != x.1 && x.0 != y.0 && x.1 == y.1);
+}
