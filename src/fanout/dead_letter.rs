@@ -66,6 +66,22 @@ pub(super) fn write_unencoded(out: &mut Vec<u8>) {
     encode_header(out, UNENCODED, "true");
 }
 
+/// Appends the value of a request's `topic_header` that the mapping lacks. The letter has no other
+/// copy of it.
+pub(super) fn write_unmapped(
+    out: &mut Vec<u8>,
+    (plan, route): (&DeliveryPlan, &BoundRoute),
+    request_headers: &[u8],
+) {
+    if let Some(selector) = plan.route().and_then(|it| it.topic.as_ref())
+        && selector.header().is_some()
+        && route.origin.is_none()
+        && let Some(value) = selected_text(plan, selector, (&[][..], request_headers))
+    {
+        encode_header(out, MATCH, &String::from_utf8_lossy(&value));
+    }
+}
+
 /// What a route was bound for.
 #[derive(Debug)]
 pub(super) enum Origin {
@@ -200,15 +216,17 @@ impl<'a> Letter<'a> {
         let Some(selector) = &route.topic else { return route.default.clone() };
         let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
         let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
-        // A letter may lack a request's header, or a field that a later transform has removed.
-        let is_route = |it: &Transform| matches!(it, Transform::Route(_));
-        let may_lack = selector.header().is_some() || !plan.transforms.iter().all(is_route);
-        if recorded.is_none() && is_same && may_lack {
+        // A letter may lack a request's header, or a field that a later transform has changed.
+        let later = || plan.transforms.iter().rev().take_while(|it| it.name() != "route");
+        let is_header = selector.header().is_some();
+        let may_lack = is_header || later().next().is_some();
+        let read = selected_text(plan, selector, (self.payload, self.own_headers));
+        let is_intact = read.is_some() && (is_header || later().all(Transform::is_removal));
+        if recorded.is_none() && is_same && may_lack && !is_intact {
             // `on_missing_destination` has not seen a message that `encode` refused.
             return if self.is_unencoded() { default(&plan.routing) } else { self.meant() };
         }
-        let read = || selected_text(plan, selector, (self.payload, self.own_headers));
-        match recorded.or_else(|| String::from_utf8(read()?).ok()) {
+        match recorded.or_else(|| String::from_utf8(read?).ok()) {
             Some(value) => route.mapping.get(&value).or(route.default.as_ref()).cloned(),
             None if may_lack && self.source().is_none() => self.meant(),
             None if may_lack => None,

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 
 pub(crate) use self::list::{Admitted, Refusal};
 use super::admission::{Disposition, Reason, disposition, reason_headers};
-use super::dead_letter::{write_origin, write_source, write_unencoded};
+use super::dead_letter::{write_origin, write_source, write_unencoded, write_unmapped};
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
@@ -365,7 +365,7 @@ impl<'a> BatchWriter<'a> {
         while has_message {
             result = then(self, prepared.route, &mut prepared);
             if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
-                let cause = || format!("{}: {}", (&mut prepared).describe(), why.cause);
+                let cause = || format!("{}: {}", Columns::describe(&&mut prepared), why.cause);
                 self.producer.outcomes.record((Outcome::Unreadable, why.transform), 1, cause);
             }
             if let Some(text) = self.producer.scratch.count_unreadable(&prepared.decisions) {
@@ -498,6 +498,7 @@ impl<'a> BatchWriter<'a> {
         describe(route, message).write_headers(&mut headers);
         write_source(&mut headers, &self.producer.plan, reason);
         write_origin(&mut headers, route, message);
+        write_unmapped(&mut headers, (&*self.producer.plan, route), message.request_headers());
         headers
     }
 

@@ -21,7 +21,7 @@ pub(crate) enum Outcome {
     /// A configured policy discarded it.
     Dropped,
     DeadLettered,
-    /// A field transform could not parse it, and it was sent unchanged.
+    /// A transform could not read it, and it was sent unchanged.
     Unreadable,
     /// No rule gave it a destination: it went to the default, or is held.
     Unmatched,
@@ -69,6 +69,7 @@ impl Entry {
     pub fn advice(&self) -> &'static str {
         match (self.outcome, self.reason) {
             (_, "too_large") => "<raise-size-limit>",
+            (Outcome::DeadLettered, "unreadable") => "",
             (Outcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
                  replay --config <config> --source <source>`"

@@ -4,7 +4,7 @@ use super::fields::{Edit, FieldTransform, TextPattern};
 use super::route::Selector;
 use super::{Transform, path};
 use crate::config::reader::{Section, list, short, words};
-use crate::config::{Dialect, EnvelopePlan, RoutedPlan, SourcePlan};
+use crate::config::{Dialect, EnvelopePlan, FileFormat, RoutedPlan, SourcePlan};
 
 /// The keys of the `record` envelope. The first three need `include_metadata`.
 const RECORD_KEYS: [&str; 6] =
@@ -36,6 +36,10 @@ pub(in crate::config) fn warn(section: &Section<'_>, plan: &RoutedPlan) {
             Transform::Fields(fields) if !is_object => warn_of_passing(&table, fields),
             Transform::Split(path) if path.is_empty() => warn_of_order(&table, previous),
             _ => warn_of_selectors(&table, transform, plan),
+        }
+        if keys.is_some() && plan.capture_options().is_some() {
+            let images = if is_debezium { ["after", "before"] } else { ["data", "old_data"] };
+            warn_of_old_row(&table, transform, images);
         }
         if let Some(known) = &keys
             && let (key, names) = named_fields(&table, transform)
@@ -84,6 +88,23 @@ fn warn_of_passing(table: &Section<'_>, transform: &FieldTransform) {
     }
 }
 
+/// The envelope of an update or a delete has the row's earlier values too.
+fn warn_of_old_row(table: &Section<'_>, transform: &Transform, [new, old]: [&str; 2]) {
+    let Transform::Fields(FieldTransform { edit, .. }) = transform else { return };
+    let (Edit::Object(edit) | Edit::Objects(edit)) = edit else { return };
+    let [of_new, of_old] = [new, old].map(|key| {
+        let nested = edit.nested.iter().find(|it| it.key == key);
+        nested.map(|it| it.edit.deleted.clone()).unwrap_or_default()
+    });
+    if !edit.deleted.iter().any(|it| it == old)
+        && let Some(name) = of_new.into_iter().find(|name| !of_old.contains(name))
+    {
+        let seen = format!("an update or a delete can still have {:?} in {old}", short(&name));
+        let advice = format!("add the path \"{old}.{}\"", short(&name));
+        table.warn("paths", words(seen, "the column in both rows", advice));
+    }
+}
+
 /// `table` splits a top-level array, in which the `previous` transform may have sought a field.
 fn warn_of_order(table: &Section<'_>, previous: Option<&Transform>) {
     let needs_object = |it: &&Transform| match it {
@@ -111,6 +132,14 @@ fn warn_of_selectors(table: &Section<'_>, transform: &Transform, plan: &RoutedPl
         if has_no_headers && table.has(key) {
             let seen = format!("the messages of kind {:?} have no headers", plan.kind);
             table.warn(key, words(seen, "a field", "name a field of the payload instead"));
+        }
+        if let SourcePlan::File(file) = &plan.source
+            && table.has(key)
+            && file.path_header.is_none()
+            && file.format == FileFormat::Lines
+        {
+            let advice = "set path_header to the same name";
+            table.warn(key, words("the lines have no headers", "a header that they have", advice));
         }
     }
 }

@@ -43,6 +43,11 @@ impl Transform {
         }
     }
 
+    /// Whether its purpose is to keep fields from Iggy.
+    pub fn is_removal(&self) -> bool {
+        matches!(self.name(), "delete_fields" | "filter_fields")
+    }
+
     /// What chooses the destination, and what gives the partition key.
     pub fn selectors(&self) -> [Option<&Selector>; 2] {
         match self {

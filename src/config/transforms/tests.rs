@@ -221,6 +221,13 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let route = |path: &str| format!("{}{MAPPING}", ROUTE.replace("a.b", path));
     assert!(warned(&format!("{CAPTURE}{}", route("kind"))).contains("no key \"kind\""));
     assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
+    let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");
+    assert!(warned(&paths("'data.ssn'")).contains("\"ssn\" in old_data"));
+    assert_eq!(warned(&paths("'data.ssn', 'old_data.ssn'")), "");
+    let key = "transforms.route.partition_key_header = 'p'";
+    let file = format!("kind = 'file'\npaths = ['/a']\n{BOUND}{key}\n");
+    assert!(warned(&file).contains("no headers"));
+    assert_eq!(warned(&format!("{file}path_header = 'p'")), "");
     for path in ["$.a", "a[0].b"] {
         assert!(warned(&route(path)).contains("JSONPath"), "{path}");
     }

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::config::{Config, SystemSecrets, describe};
+use crate::fanout::admission::reason_headers;
+use crate::fanout::producer::Producer;
 
 const ROW: &str = r#"{"data":{"kind":"login","tenant":"acme","part":3,"none":null}}"#;
 
@@ -73,6 +75,29 @@ fn an_mqtt_message_follows_its_subscription_before_its_source() {
         }
         let (to, _) = Letter::parse(b"1", &headers).route(&config.routed[0].delivery).unwrap();
         assert_eq!(to.to_string(), expected);
+    }
+}
+
+#[test]
+fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
+    for selector in ["topic_field = 'kind'", "topic_header = 'X-Kind'"] {
+        let text = format!(
+            "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n[sources.x]\n\
+             kind = 'http'\nto = 'w'\nlisten = '127.0.0.1:1'\n[sources.x.transforms.split]\n\
+             [sources.x.transforms.route]\n{selector}\ndefault_stream = 's'\n\
+             default_topic = 'rest'\nmapping.login = 'logins'\n\
+             [sources.x.transforms.delete_fields]\npaths = ['email']"
+        );
+        let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
+        let plan = &config.routed[0].delivery;
+        let route = Producer::with_plan(plan.clone()).bind("", "", &[]).unwrap();
+        let (mut request, mut headers) = (Vec::new(), Vec::new());
+        encode_header(&mut request, "x-kind", "login");
+        reason_headers(&mut headers, "unknown", b"s", b"rest");
+        write_source(&mut headers, plan, "unknown");
+        write_unmapped(&mut headers, (plan.as_ref(), &route), &request);
+        let (to, _) = Letter::parse(br#"{"kind":"login"}"#, &headers).route(plan).unwrap();
+        assert_eq!(to.to_string(), "s/logins", "{selector}");
     }
 }
 

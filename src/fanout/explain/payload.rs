@@ -6,10 +6,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableName, Transform};
-use crate::config::{Dialect, FieldTransform, Sample, Selector};
+use crate::config::{Dialect, Sample, Selector};
 use crate::fanout::admission::truncated_header;
 use crate::fanout::route::Columns;
-use crate::fanout::transform::{Outcome, ScanError, without_fields};
+use crate::fanout::transform::{Outcome, refusal, without_fields};
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
@@ -169,10 +169,10 @@ pub(super) fn describe(plan: &DeliveryPlan, transform: &Transform, outcome: Outc
         Outcome::Key(Some(value)) => format!("{key} is {value}, which is the partition key"),
         Outcome::Key(None) => format!("{key} gives no partition key"),
         Outcome::Split(count) => format!("the array has {count} element(s), each a message"),
-        Outcome::Unreadable(why) => match (transform, why) {
-            (Transform::Route(_), _) => format!("{why}: {}", missing()),
-            (Transform::Fields(FieldTransform { refuses: true, .. }) | Transform::Encode(_), _)
-            | (_, ScanError::TooManyElements(_)) => format!("{why}, and is refused"),
+        Outcome::Unreadable(why) => match transform {
+            Transform::Route(_) => format!("{why}: {}", missing()),
+            Transform::Encode(_) => format!("{why}, and is refused"),
+            _ if refusal(plan, transform, why).is_some() => format!("{why}, and is refused"),
             _ => format!("{why}, and stays as it is"),
         },
         Outcome::Rewritten => "the payload is changed".to_owned(),

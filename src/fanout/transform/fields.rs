@@ -6,7 +6,9 @@ use serde_json::Value;
 use twox_hash::XxHash3_128;
 
 use super::object::{Change, Object, ObjectBuffers};
-use super::scan::{MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, Scanner, type_of, type_of_payload};
+use super::scan::{
+    MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, Scanner, is_encoded, type_of, type_of_payload,
+};
 use crate::batch::Uuid;
 use crate::config::{
     Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldValue, JsonType,
@@ -66,6 +68,10 @@ impl Editor<'_> {
         let change = match type_of(json) {
             JsonType::Object => self.object(edit, json, arrays, out),
             JsonType::Array => self.array(edit, json, arrays, out),
+            // What is to be deleted may be in it.
+            _ if is_encoded(json) && edit.filter.is_none() && !edit.assigns() => {
+                Err(ScanError::Encoded)
+            }
             _ => Ok(unnamed(edit)),
         };
         match change {
@@ -171,6 +177,19 @@ impl Editor<'_> {
 /// What becomes of a value that the edit does not name.
 fn unnamed(edit: &ObjectEdit) -> Change {
     if edit.filter.is_some() { Change::Remove } else { Change::Keep }
+}
+
+/// Whether the edit may remove this column of a row, in any envelope.
+pub(super) fn removes(edit: &ObjectEdit, column: &str) -> bool {
+    let keeps_column = |filter: &FieldFilter| {
+        filter.keep_fields.iter().any(|kept| kept == "data" || kept == "after")
+            || keeps(filter, column, b"null", &mut Scanner::default())
+    };
+    let levels = || edit.nested.iter().map(|it| &it.edit).chain([edit]);
+    match edit.filter {
+        Some(_) => !levels().filter_map(|it| it.filter.as_ref()).any(keeps_column),
+        None => levels().any(|it| it.deleted.iter().any(|name| name == column)),
+    }
 }
 
 /// Carries out the assignments in order, for the message with this id and origin time.

@@ -33,7 +33,7 @@ use super::dead_letter::Origin;
 use super::partition;
 use super::route::BoundRoute;
 use crate::batch::TopicName;
-use crate::config::{DeliveryPlan, FieldTransform, Selector, Transform};
+use crate::config::{DeliveryPlan, Edit, FieldTransform, Selector, Transform};
 
 /// The reason, in status and in a dead letter, of a message that a transform refuses.
 pub(crate) const UNREADABLE: &str = "unreadable";
@@ -83,7 +83,7 @@ pub(crate) struct Decisions<'t> {
     route: Option<&'t BoundRoute>,
     /// The hash of the partition key, little-endian.
     key: Option<[u8; 4]>,
-    /// The first field transform that passed the payload unread.
+    /// The first transform that passed the payload unread.
     pub passed: Option<Unreadable>,
     /// The transform that refused the message.
     pub refused: Option<Unreadable>,
@@ -214,8 +214,8 @@ impl Transforms {
                         Ok(None) => observe(Outcome::Unchanged),
                         Err(cause) => {
                             observe(Outcome::Unreadable(cause));
-                            let is_refused = matches!(cause, ScanError::TooManyElements(_));
-                            decisions.refused = unreadable(cause).filter(|_| is_refused);
+                            decisions.refused = refusal(&self.plan, transform, cause);
+                            decisions.passed = decisions.passed.or(unreadable(cause));
                         }
                     }
                 }
@@ -227,7 +227,7 @@ impl Transforms {
                     Ok(None) => observe(Outcome::Unchanged),
                     Err(cause) => {
                         observe(Outcome::Unreadable(cause));
-                        decisions.refused = unreadable(cause).filter(|_| fields.refuses);
+                        decisions.refused = refusal(&self.plan, transform, cause);
                         decisions.passed = decisions.passed.or(unreadable(cause));
                     }
                 },
@@ -245,6 +245,14 @@ impl Transforms {
             }
         }
         None
+    }
+
+    /// Whether a transform may remove this column of a row.
+    fn removes(&self, column: &str) -> bool {
+        self.plan.transforms.iter().any(|transform| {
+            let Transform::Fields(FieldTransform { edit, .. }) = transform else { return false };
+            matches!(edit, Edit::Object(it) | Edit::Objects(it) if fields::removes(it, column))
+        })
     }
 
     fn parts<'a>(&self, payload: &'a [u8], headers: &'a [u8]) -> Parts<'a> {
@@ -290,6 +298,23 @@ impl Transforms {
     }
 }
 
+/// The transform that refuses a payload which `failed` cannot read. After a failed split or unwrap,
+/// a later removal would seek its fields in the wrong place, so its policy applies too.
+pub(super) fn refusal(
+    plan: &DeliveryPlan,
+    failed: &Transform,
+    cause: ScanError,
+) -> Option<Unreadable> {
+    let refuses = |it: &Transform| matches!(it, Transform::Fields(fields) if fields.refuses);
+    if refuses(failed) || matches!(cause, ScanError::TooManyElements(_)) {
+        return Some(Unreadable { transform: failed.name(), cause });
+    }
+    let reshapes = matches!(failed.name(), "split" | "unwrap_envelope");
+    let mut later = plan.transforms.iter().skip_while(|it| it.name() != failed.name());
+    let removal = later.find(|&it| reshapes && it.is_removal() && refuses(it))?;
+    Some(Unreadable { transform: removal.name(), cause })
+}
+
 /// The text that the route transform reads in a message with this payload and these user headers.
 pub(super) fn selected_text(
     plan: &DeliveryPlan,
@@ -302,11 +327,14 @@ pub(super) fn selected_text(
 
 /// The JSON object `json` without white space between its members, and without those in `names`.
 pub(super) fn without_fields(json: &str, names: &[String]) -> String {
+    without(json, |name| names.iter().any(|other| other == name))
+}
+
+fn without(json: &str, is_named: impl Fn(&str) -> bool) -> String {
     let (mut scanner, mut buffers, mut out) = Default::default();
     let Ok(Some(mut object)) = Object::parse(json.as_bytes(), &mut scanner, &mut buffers) else {
         return json.to_owned();
     };
-    let is_named = |name: &str| names.iter().any(|other| other == name);
     let _ = object.rewrite(|it, _, _| Ok(if is_named(it) { Change::Remove } else { Change::Keep }));
     object.write(&mut out);
     String::from_utf8_lossy(&out).into_owned()

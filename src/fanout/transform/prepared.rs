@@ -5,9 +5,9 @@ use std::ops::Range;
 use twox_hash::XxHash3_128;
 
 use super::split::element_id;
-use super::{Decisions, Input, Outcome, Scratch};
+use super::{Decisions, Input, Outcome, Scratch, without};
 use crate::config::Transform;
-use crate::fanout::naming::{Named, Stripped};
+use crate::fanout::naming::{Named, Stripped, shortened};
 use crate::fanout::route::{BoundRoute, CHOSEN_KEY, Columns};
 use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
@@ -173,9 +173,30 @@ impl<'r, M: Message> Prepared<'r, M> {
         // Every edit precedes an encoding.
         if self.decisions.refused.is_some_and(|it| it.transform != "encode") {
             // No topic may get a field that was to be removed, not even that of the dead letters.
-            scratch.recycle(self.payload.replace(self.message.row.key()).unwrap_or_default());
+            let key = self.shown_key();
+            scratch.recycle(self.payload.replace(key).unwrap_or_default());
         }
         scratch.trim();
+    }
+
+    /// What is left of a row's key, if the transforms remove a column of it. With `REPLICA IDENTITY
+    /// FULL`, every column is in the key.
+    fn reduced_key(&self) -> Option<String> {
+        let (_, transforms) = self.bound.transforms().filter(|it| it.1.plan.has_tables)?;
+        let key = String::from_utf8_lossy(&self.message.row.key()).into_owned();
+        let rest = without(&key, |name| transforms.removes(name));
+        (rest != key).then_some(rest)
+    }
+
+    fn shown_key(&self) -> Vec<u8> {
+        self.reduced_key().map_or_else(|| self.message.row.key(), String::into_bytes)
+    }
+
+    /// Stands for the values that routed a row, if the transforms remove one of them.
+    fn removed_value(&self) -> Option<String> {
+        let (_, transforms) = self.bound.transforms()?;
+        let (_, name) = self.bound.columns_read().find(|it| transforms.removes(it.1))?;
+        Some(format!("a value of {name} that a transform removes"))
     }
 
     /// The message without its transforms, for one that is too large to render.
@@ -260,19 +281,35 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         self.message.row.write_headers(out);
     }
 
+    fn request_headers(&self) -> &[u8] {
+        self.message.row.request_headers()
+    }
+
     fn key(&self) -> Vec<u8> {
-        self.message.row.key()
+        self.shown_key()
     }
 
     fn describe(&self) -> String {
         let element = self.split.as_ref().map(|split| format!("element {} of ", split.taken));
-        element.unwrap_or_default() + &self.message.row.describe()
+        let mut row = self.message.row.describe();
+        if let Some(key) = self.reduced_key() {
+            // A capture names the row's place before its key. A poller has only the key.
+            let place = row.split_once(", key ").filter(|it| !it.0.starts_with("row ["));
+            row =
+                format!("{}, key {}", place.map_or("a row", |it| it.0), shortened(key.as_bytes()));
+        }
+        element.unwrap_or_default() + &row
     }
 
     fn routed_field(&self) -> Option<String> {
         match self.decisions.refused {
             Some(why) => Some(format!("a payload that {} refuses: {}", why.transform, why.cause)),
-            None => self.bound.transforms()?.1.describe_field(self.payload()?, &self.headers),
+            None => {
+                let (_, transforms) = self.bound.transforms()?;
+                let field =
+                    self.payload().and_then(|it| transforms.describe_field(it, &self.headers));
+                field.or_else(|| self.removed_value())
+            }
         }
     }
 

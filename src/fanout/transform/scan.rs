@@ -35,6 +35,10 @@ pub(crate) enum ScanError {
     TooLong,
     #[error("the payload is {0}, not a JSON object")]
     NoObject(&'static str),
+    #[error("split finds a single object at its path, or an array or JSON text on the way")]
+    NoArray,
+    #[error("a path leads into a string that holds JSON")]
+    Encoded,
     #[error("a key along a path is not Unicode text")]
     BadKey,
     #[error("a path leads through more than {MAX_ARRAYS} arrays")]
@@ -231,6 +235,13 @@ fn without_mark(json: &[u8]) -> &[u8] {
 /// The type of a whole payload, if it is well-formed.
 pub(super) fn type_of_payload(json: &[u8]) -> JsonType {
     type_of(without_mark(json).trim_ascii_start())
+}
+
+/// Whether a value is a string that begins like a JSON object, or like an array of objects.
+pub(super) fn is_encoded(value: &[u8]) -> bool {
+    let Some(text) = value.strip_prefix(b"\"") else { return false };
+    let inner = text.strip_prefix(b"[").unwrap_or(text).trim_ascii_start().strip_prefix(b"{");
+    inner.is_some_and(|it| it.trim_ascii_start().starts_with(b"\\"))
 }
 
 /// The type of a well-formed value.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use twox_hash::{XxHash3_64, XxHash3_128};
 
-use super::scan::{Nesting, ScanError, Scanner, type_of_payload};
+use super::scan::{Nesting, ScanError, Scanner, is_encoded, type_of_payload};
 use crate::config::JsonType;
 
 /// What Iggy's frame adds to a message, rounded up.
@@ -31,7 +31,8 @@ pub(super) fn elements(
     };
     let Some(array) = found.filter(|it| type_of_payload(&json[it.clone()]) == JsonType::Array)
     else {
-        return Ok(None);
+        let is_hidden = !path.is_empty() && hides_elements(json, path, scanner);
+        return if is_hidden { Err(ScanError::NoArray) } else { Ok(None) };
     };
     let (start, mut elements) = (array.start, Vec::new());
     scanner.elements(&json[array], |element| {
@@ -40,6 +41,15 @@ pub(super) fn elements(
         }
     })?;
     if elements.len() > max { Err(ScanError::TooManyElements(max)) } else { Ok(Some(elements)) }
+}
+
+/// Whether a payload without an array at `path` may have its elements in another shape.
+fn hides_elements(json: &[u8], path: &[String], scanner: &mut Scanner) -> bool {
+    (0..=path.len()).any(|keys| {
+        let value = scanner.find(json, &path[..keys], Nesting::Unlimited).ok().flatten();
+        let other = if keys == path.len() { JsonType::Object } else { JsonType::Array };
+        value.is_some_and(|value| type_of_payload(value) == other || is_encoded(value))
+    })
 }
 
 /// The id of an element of the message with this id and origin time. It is never 0, which Iggy

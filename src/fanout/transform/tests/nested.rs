@@ -88,6 +88,80 @@ fn a_payload_in_which_the_field_could_hide_is_refused() {
 }
 
 #[test]
+fn a_field_cannot_hide_behind_a_failed_split_or_unwrap_or_in_a_string() {
+    let delete = "delete_fields.paths = [\"email\", \"c.email\"]";
+    let split = Rig::new(&format!("split.path = \"d.list\"\n{delete}"));
+    for (payload, cause) in [
+        (r#"{"d":{"list":{"email":1}}}"#, Some(ScanError::NoArray)),
+        (r#"{"d":[{"list":[{"email":1}]}]}"#, Some(ScanError::NoArray)),
+        (r#"[{"d":{"list":[{"email":1}]}}]"#, Some(ScanError::NoArray)),
+        (r#"{"d":{"list":"[{\"email\":1}]"}}"#, Some(ScanError::NoArray)),
+        (r#"{"c":"{\"email\":1}"}"#, Some(ScanError::Encoded)),
+        (r#"{"c":"{name}","d":{"list":null}}"#, None),
+    ] {
+        assert_eq!(refusal(&split, payload.as_bytes()), cause, "{payload}");
+    }
+    let unwrap = Rig::new(&format!("unwrap_envelope.field = \"d\"\n{delete}"));
+    assert_eq!(refusal(&unwrap, br#"[{"d":{"email":1}}]"#), Some(ScanError::NoObject("an array")));
+    let mut alone = Rig::new("split = {}");
+    let mut batch = BatchWriter::new(&mut alone.producer, usize::MAX, false);
+    let Ok(()) = batch.append(&alone.route, Bytes(2, b"[1,NaN]"));
+    assert_eq!(alone.producer.scratch.unreadable, UnreadableCounts { passed: 1, refused: 0 });
+}
+
+/// A row whose key has all its columns, with the text that names it.
+struct Row(&'static str);
+
+impl Columns for Row {
+    fn text(&self, _: usize) -> Option<&[u8]> {
+        Some("hush".as_bytes())
+    }
+}
+
+impl Message for Row {
+    type Error = Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (1, TIME)
+    }
+
+    fn write_payload(&mut self, out: &mut Vec<u8>, _: &[usize]) -> Result<(), LeftOut<Infallible>> {
+        out.extend(self.key());
+        Ok(())
+    }
+
+    fn key(&self) -> Vec<u8> {
+        br#"{"id":1,"email":"hush"}"#.to_vec()
+    }
+
+    fn describe(&self) -> String {
+        self.0.to_owned()
+    }
+}
+
+#[test]
+fn what_names_a_row_lacks_the_columns_that_are_removed() {
+    for transform in ["delete_fields.fields = ['email']", "filter_fields.keep_fields = ['id']"] {
+        let text = format!(
+            "[daemon]\nstate_dir = 's'\n[clusters.w]\naddress = 'w:1'\ntoken = 't'\n[sources.x]\n\
+             kind = 'postgres_cdc'\nto = 'w'\nconnection = 'host=h user=u'\ntables = '*'\n\
+             envelope = 'flat'\ntransforms.{transform}\n[sources.x.routing]\n\
+             default_stream = 's'\ndefault_topic = 't'\npartition_key_column = 'email'"
+        );
+        let mut config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
+        let mut producer = Producer::with_plan(config.routed.remove(0).delivery);
+        let route = producer.bind("public", "t", &[("email", true)]).unwrap();
+        for (named, shown) in [("row 1, key hush", "row 1"), ("row [\"hush\"] of t", "a row")] {
+            let Ok(mut it) = Prepared::new(&route, Row(named), &mut Scratch::default(), |_, _| {});
+            let message = &mut it;
+            assert_eq!(Message::key(&message), br#"{"id":1}"#);
+            assert_eq!(Message::describe(&message), format!("{shown}, key {{\"id\":1}}"));
+            assert!(Message::routed_field(&message).is_some_and(|it| !it.contains("hush")));
+        }
+    }
+}
+
+#[test]
 fn a_refused_message_follows_the_admission_policy() {
     let letters = "\"dead_letter\"\ndead_letter = { stream = \"s\", topic = \"dead\" }";
     for (policy, written, held) in [("\"error\"", 1, 1), ("\"drop\"", 0, 0), (letters, 1, 0)] {
