@@ -365,7 +365,7 @@ impl<'a> BatchWriter<'a> {
         while has_message {
             result = then(self, prepared.route, &mut prepared);
             if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
-                let cause = || format!("{}: {}", Columns::describe(&&mut prepared), why.cause);
+                let cause = || format!("{}: {}", Message::describe(&&mut prepared), why.cause);
                 self.producer.outcomes.record((Outcome::Unreadable, why.transform), 1, cause);
             }
             if let Some(text) = self.producer.scratch.count_unreadable(&prepared.decisions) {
