@@ -51,8 +51,11 @@ pub(super) struct Sending {
     pub end: u64,
     /// The dead-letter topic, as [`Progress::selected`] names it, and its partition.
     pub from: (String, u32),
-    /// The offset and [`digest`] of each letter.
+    /// The offset of each letter, and the [`digest`] of the message that is sent for it.
     pub letters: Vec<(u64, u64)>,
+    /// The digest of the last letter itself, if it is sent with another payload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_digest: Option<u64>,
 }
 
 /// Identifies a message in both topics. An id alone may be zero, or name a row with many versions.
@@ -128,7 +131,11 @@ impl Progress {
     }
 
     /// Marks the letters of a send as replayed.
-    pub fn add(&mut self, Sending { from: (topic, partition), letters, .. }: Sending) {
+    pub fn add(&mut self, sending: Sending) {
+        let Sending { from: (topic, partition), mut letters, last_digest, .. } = sending;
+        if let Some(((_, digest), own)) = letters.last_mut().zip(last_digest) {
+            *digest = own;
+        }
         let Replayed { runs, last } =
             self.topics.entry(topic).or_default().entry(partition).or_default();
         for (offset, digest) in letters {

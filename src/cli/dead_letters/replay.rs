@@ -81,7 +81,8 @@ impl Replay<'_> {
                     let batch;
                     (batch, rest) = rest.split_at(batch_len(rest, self.plan.max_batch_bytes));
                     if !self.is_dry {
-                        self.send(from, (&to, partition), batch).await?;
+                        let last = batch.last().and_then(|it| encoded.get(&it.offset));
+                        self.send(from, (&to, partition), batch, last.map(|it| it.digest)).await?;
                     }
                     *self.sent.entry(to.to_string()).or_default() += batch.len() as u64;
                 }
@@ -120,7 +121,7 @@ impl Replay<'_> {
         &mut self,
         from: u32,
         records: &'a [Record],
-        encoded: &'a BTreeMap<u64, Vec<u8>>,
+        encoded: &'a BTreeMap<u64, Encoded>,
     ) -> Result<Groups<'a>, Failure> {
         let mut groups = Groups::new();
         for message in records.iter().flat_map(Record::messages) {
@@ -129,7 +130,7 @@ impl Replay<'_> {
             }
             let letter = Letter::parse(message.payload, message.user_headers);
             let payload = match encoded.get(&message.offset) {
-                Some(payload) => payload.as_slice(),
+                Some(encoded) => encoded.payload.as_slice(),
                 None if letter.is_unencoded() => {
                     *self.kept.entry(UNREADABLE.to_owned()).or_default() += 1;
                     continue;
@@ -225,6 +226,7 @@ impl Replay<'_> {
         from: u32,
         (to, partition): (&TopicName, u32),
         batch: &[MessageView<'_>],
+        last_digest: Option<u64>,
     ) -> Result<(), Failure> {
         let messages = batch.iter().map(
             |&MessageView { id, origin_timestamp, payload, user_headers, .. }| Message {
@@ -245,6 +247,7 @@ impl Replay<'_> {
             end: self.cluster.end(to, partition).await.map_err(peer)?,
             from: (self.progress.selected().to_owned(), from),
             letters: batch.iter().map(|it| (it.offset, digest(it))).collect(),
+            last_digest,
         };
         self.progress.sending = Some(sending.clone());
         self.progress.save(self.target)?;
@@ -277,15 +280,22 @@ impl Replay<'_> {
     }
 }
 
-/// The new payloads of the letters that `encode` has refused and now accepts, by offset.
-fn encode_refused(records: &[Record], plan: &DeliveryPlan) -> BTreeMap<u64, Vec<u8>> {
+/// A letter that `encode` has refused and now accepts.
+struct Encoded {
+    payload: Vec<u8>,
+    /// Of the letter as it is stored.
+    digest: u64,
+}
+
+/// The encoded letters by offset.
+fn encode_refused(records: &[Record], plan: &DeliveryPlan) -> BTreeMap<u64, Encoded> {
     let mut encoded = BTreeMap::new();
     for message in records.iter().flat_map(Record::messages) {
         let letter = Letter::parse(message.payload, message.user_headers);
         if letter.is_unencoded()
             && let Some(payload) = letter.encoded(plan, message.origin_timestamp)
         {
-            encoded.insert(message.offset, payload);
+            encoded.insert(message.offset, Encoded { payload, digest: digest(&message) });
         }
     }
     encoded

@@ -74,7 +74,7 @@ pub(crate) struct Submission {
     /// The encoded user headers of each message.
     pub headers: Vec<u8>,
     /// The request headers that the transforms read, in the same encoding.
-    pub routing_headers: Vec<u8>,
+    pub routing_headers: Box<[u8]>,
     /// The sender's name for this delivery, from which message ids are derived.
     pub delivery_id: Option<Vec<u8>>,
 }

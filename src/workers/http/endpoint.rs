@@ -140,7 +140,7 @@ impl Endpoint {
             body: Bytes::new(),
             is_lines: !plan.iggy_api && is_lines(headers),
             headers: self.user_headers(headers, peer)?,
-            routing_headers,
+            routing_headers: routing_headers.into(),
             delivery_id: delivery_id.filter(|id| !id.is_empty()).map(|id| id.as_bytes().to_vec()),
         })
     }
