@@ -11,7 +11,7 @@ use crate::time::Millis;
 
 /// Such a file waits this long after its last change, and at most [`MAX_COPY_WAIT`]. Then it is
 /// read as a file of its own if a glob matches it, and is otherwise ignored as a duplicate.
-const COPY_WAIT: Duration = Duration::from_secs(3);
+pub(super) const COPY_WAIT: Duration = Duration::from_secs(3);
 const MAX_COPY_WAIT: Duration = Duration::from_secs(60);
 /// The most files that a new one is compared with.
 const MAX_ORIGINALS: usize = 16;

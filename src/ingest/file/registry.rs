@@ -378,7 +378,11 @@ impl Registry {
         let mut new = Vec::new();
         for found in siblings {
             let Some(name) = found.log.clone() else { continue };
-            let is_quiet = now.since(self.sighted[&found.inode].1) >= self.plan.rotate_wait;
+            let unchanged_for = now.since(self.sighted[&found.inode].1);
+            if since.is_some() && unchanged_for < copies::COPY_WAIT && round.hold_original(found) {
+                continue;
+            }
+            let is_quiet = unchanged_for >= self.plan.rotate_wait;
             if let Some(why) = found.unsuited() {
                 if since.is_some() {
                     round.changes.skip(found.path.clone(), found.inode, why);

@@ -63,6 +63,18 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Reserves the new file of which `sibling` may be a copy, because that file may be about to be
+    /// truncated. Returns whether there is one.
+    pub fn hold_original(&mut self, sibling: &Found) -> bool {
+        let is_original = |it: &&Found| {
+            it.name == sibling.log && self.is_free(it) && it.head.starts_with(&sibling.head)
+        };
+        let original = self.listing.files.iter().find(is_original).map(|it| it.inode);
+        let original = original.filter(|_| !sibling.is_archive());
+        self.reserved.extend(original);
+        original.is_some()
+    }
+
     /// Prepares the searches below.
     pub fn index(&mut self, entries: &Entries) {
         let listing = self.listing;
