@@ -360,7 +360,8 @@ impl<'a> BatchWriter<'a> {
         message: M,
         mut then: impl FnMut(&mut Self, &BoundRoute, &mut Prepared<'_, M>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut prepared = Prepared::new(route, message, &mut self.producer.scratch, |_, _| {})?;
+        let mut prepared = Prepared::unread(route, message);
+        prepared.prepare(&mut self.producer.scratch, |_, _| {})?;
         let (mut result, mut has_message) = (Ok(()), !prepared.is_nothing());
         while has_message {
             result = then(self, prepared.route, &mut prepared);

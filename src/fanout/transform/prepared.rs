@@ -66,9 +66,19 @@ impl<'r, M: Message> Prepared<'r, M> {
         observe: impl FnMut(&Transform, Outcome<'_>),
     ) -> Result<Prepared<'r, M>, M::Error> {
         let mut it = Prepared::unread(route, message);
-        it.stripped = route.stripped_of(&it.message);
-        it.transform(scratch, observe)?;
+        it.prepare(scratch, observe)?;
         Ok(it)
+    }
+
+    /// The work of [`Prepared::new`] on an [unread](Prepared::unread) message, which is not moved.
+    #[inline]
+    pub fn prepare(
+        &mut self,
+        scratch: &mut Scratch,
+        observe: impl FnMut(&Transform, Outcome<'_>),
+    ) -> Result<(), M::Error> {
+        self.stripped = self.bound.stripped_of(&self.message);
+        self.transform(scratch, observe)
     }
 
     /// Puts the stripped columns back, for a message that does not reach the name that has them.
@@ -199,7 +209,7 @@ impl<'r, M: Message> Prepared<'r, M> {
         Some(format!("a value of {name} that a transform removes"))
     }
 
-    /// The message without its transforms, for one that is too large to render.
+    /// The message without its transforms.
     #[inline]
     pub fn unread(route: &'r BoundRoute, message: M) -> Prepared<'r, M> {
         let (message, stripped) = (Named::new(route, message), Stripped::default());

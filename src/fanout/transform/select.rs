@@ -44,7 +44,7 @@ pub(crate) struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     /// `None` if the value is absent, null, an array or an object.
-    #[inline]
+    #[inline(always)]
     pub(super) fn select(
         self,
         selector: &Selector,
