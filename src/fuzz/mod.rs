@@ -3,7 +3,7 @@
 //! A target panics if an input breaks a promise, and returns whether a parser has accepted it. One
 //! that needs a module's private items has that part in a `fuzz` of the module.
 
-mod payloads;
+pub(crate) mod payloads;
 mod sources;
 mod stored;
 #[cfg(test)]

@@ -92,7 +92,8 @@ fn parse(json: &[u8]) -> Option<Value> {
     serde_json::from_slice(json).ok()
 }
 
-fn delete(value: &mut Value, path: &[&str]) {
+/// Deletes a path from parsed JSON, as the reference for `delete_fields`.
+pub(crate) fn delete(value: &mut Value, path: &[&str]) {
     match (value, path) {
         (Value::Array(items), _) => items.iter_mut().for_each(|item| delete(item, path)),
         (Value::Object(object), [name]) => drop(object.remove(*name)),

@@ -182,16 +182,7 @@ fn a_refused_message_follows_the_admission_policy() {
 
 #[test]
 fn deleting_a_path_agrees_with_serde_json() {
-    fn delete(value: &mut Value, path: &[&str]) {
-        match (value, path) {
-            (Value::Array(items), _) => items.iter_mut().for_each(|item| delete(item, path)),
-            (Value::Object(object), [name]) => drop(object.remove(*name)),
-            (Value::Object(object), [name, rest @ ..]) => {
-                object.get_mut(*name).into_iter().for_each(|inner| delete(inner, rest));
-            }
-            _ => {}
-        }
-    }
+    use crate::fuzz::payloads::delete;
     let mut rig = Rig::new("delete_fields.paths = [\"e.type\", \"d.e.k\", \"e.d\", \"k\"]");
     let (mut rng, mut changed) = (Rng::with_seed(35), 0);
     for _ in 0..5_000 {
