@@ -20,7 +20,7 @@ pub(super) enum RouteAction {
 }
 
 /// Arguments of `tidegate route explain`.
-// The released struct cannot grow, so `--payload` and `--header` are read from the matches.
+// The released struct cannot grow, so `--payload` and `--header` come from clap's matches.
 #[derive(Debug, Args)]
 #[command(arg = payload_flag(), arg = header_flag())]
 pub struct ExplainArgs {

@@ -102,7 +102,8 @@ pub(super) fn poller_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// `data` as a container's record, the text in one, a file's name, and an archive.
+/// Parses `data` as a container log record, as that record's text, as a file name, and as an
+/// archive.
 pub(super) fn logs(data: &[u8]) -> bool {
     let mut is_accepted = false;
     for format in [FileFormat::Cri, FileFormat::Docker] {

@@ -212,7 +212,8 @@ impl Reader {
         self.measured = 0;
     }
 
-    /// Adds a file to the listing, unless it is `seen`. An error is listed if the file `is_due`.
+    /// Adds a file to the listing, unless its inode is in `seen`. A read error is reported only if
+    /// `is_due` is set.
     fn list<'a>(
         &mut self,
         candidate: Candidate,
@@ -239,7 +240,7 @@ impl Reader {
         None
     }
 
-    /// Adds the open files to which no path has led.
+    /// Adds the open files that the scan did not find under any path.
     fn list_unnamed(&mut self, scan: &Scan, seen: &mut HashSet<Inode>, listing: &mut Listing) {
         let unnamed: Vec<Inode> =
             self.open.keys().copied().filter(|it| !seen.contains(it)).collect();

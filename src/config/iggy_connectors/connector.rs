@@ -155,7 +155,7 @@ fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
     Some(Stream { stream: stream?, topic: topic?, schema, avro_schema })
 }
 
-/// The transform that encodes as the stream's schema does. A schema without one is refused.
+/// The `encode` transform for the stream's `schema`. An unsupported schema is refused.
 fn encoding(source: &Source, payload: Payload, findings: &Findings) -> Option<Item> {
     let Stream { schema: (schema, place), avro_schema, .. } = source.stream.as_ref()?;
     let refuse = |seen: &str, expected: &str, advice: &str| {

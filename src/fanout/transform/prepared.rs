@@ -48,7 +48,7 @@ struct Split<'r> {
     taken: usize,
     /// The id and origin time of the present element.
     identity: (u128, u64),
-    /// Those of the source's message.
+    /// The id and origin time of the message that was split.
     parent: (u128, u64),
     /// What the transforms before the split have decided.
     decisions: Decisions<'r>,
@@ -70,7 +70,7 @@ impl<'r, M: Message> Prepared<'r, M> {
         Ok(it)
     }
 
-    /// The work of [`Prepared::new`] on an [unread](Prepared::unread) message, which is not moved.
+    /// Applies the transforms in place, to a message from [`Prepared::unread`].
     #[inline]
     pub fn prepare(
         &mut self,

@@ -111,7 +111,7 @@ struct Original {
     record: Record,
     path: Arc<Path>,
     head: Bytes,
-    /// Only then can the copy be shorter.
+    /// The original was truncated. Only in that case can the copy be shorter than it.
     is_truncated: bool,
 }
 
@@ -316,7 +316,7 @@ impl Entry {
     }
 
     /// The name of `path` begins with the stem of the file's, as `app.log.1` and `app-1.log` do.
-    /// Or it is an archive under another index, as `app.2.log.gz` is for `app.1.log`.
+    /// Also true for an archive under another index, as `app.2.log.gz` is for `app.1.log`.
     pub fn is_namesake(&self, path: &Path) -> bool {
         let mut stems = [&self.path, &self.name].into_iter().filter_map(|it| it.file_stem());
         let other = file_name(path);

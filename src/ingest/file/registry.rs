@@ -175,8 +175,8 @@ impl Registry {
         names
     }
 
-    /// Updates the entries whose files are where they were. Returns those that may be replaced,
-    /// and the missing ones that this listing has searched for, the youngest first.
+    /// Updates each entry whose file is still in place. Returns the entries whose file may have
+    /// been replaced, or was already missing before this scan, newest entry first.
     fn confirm(&mut self, round: &mut Round<'_>) -> Vec<u64> {
         let listing = round.listing;
         let files: HashMap<Inode, &Found> = listing.files.iter().map(|it| (it.inode, it)).collect();
@@ -332,7 +332,7 @@ impl Registry {
         }
         let mut used: usize = checkpoint::sizes(self.entries.values()).iter().sum();
         let mut admitted = Vec::new();
-        // The newest get the room that there is.
+        // If the checkpoint cannot hold every file, the newest files are admitted first.
         for (size, entry) in checkpoint::sizes(new.iter()).into_iter().zip(new).rev() {
             let modified = entry.record.modified;
             let room = if modified < since { checkpoint::ROOM_FOR_OLD } else { checkpoint::ROOM };

@@ -8,7 +8,7 @@ use hashbrown::HashSet;
 use super::entry::{Entry, Presence, Stage};
 use super::io::Inode;
 
-/// So many of the newest files with unread lines are opened before all older ones.
+/// The number of newest files with unread lines that are opened before any older file.
 const NEWEST_FIRST: usize = 8;
 
 /// Why a file should be open, the strongest reason first.
@@ -23,7 +23,7 @@ enum Need {
     Missing,
 }
 
-/// The files in the order in which they get the descriptors that there are. An idle file stays
+/// The files in order of priority for the available descriptors. An idle file stays
 /// open if it can, since its last lines are otherwise lost if it is written and deleted at once.
 pub(super) fn open_order(entries: &BTreeMap<u64, Entry>) -> Vec<Inode> {
     let (mut names, mut all) = (HashSet::new(), Vec::new());

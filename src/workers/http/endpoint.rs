@@ -65,7 +65,7 @@ impl Endpoint {
         }
     }
 
-    /// The way to the source, while that runs.
+    /// The channel to the source, while the source runs.
     pub fn port(&self) -> Option<&Port> {
         self.port.get().filter(|port| !port.is_closed())
     }

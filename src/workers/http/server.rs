@@ -54,7 +54,7 @@ pub(super) enum Message {
     Update(SourceKey, ListenerUpdate),
     /// This feed has been removed, so every reply of it is in front of this message.
     Disconnect(FeedId),
-    /// A reload is about to stop this source, whose requests wait until [`Message::Reloaded`].
+    /// A reload is about to stop this source. Its requests wait until [`Message::Reloaded`].
     Restart(SourceKey),
     Reloaded,
     /// From a reload, which is about to start the source.

@@ -123,7 +123,7 @@ fn without_tail<'l, 't>(mut lexemes: &'l [&'t str]) -> &'l [&'t str] {
 }
 
 /// Removes the limit of each subquery that compares with `$offset`, because it would return the
-/// same rows for ever. `LIMIT 1` is a lookup, and stays.
+/// same rows for ever. A count of 0 or 1 stays, as in `OFFSET 0` or a lookup's `LIMIT 1`.
 fn without_inner_limits(mut lexemes: Vec<&str>) -> Result<Vec<&str>, Words> {
     // The depth of each open SELECT, and whether it has an `$offset`.
     let (mut selects, mut depth) = (Vec::<(i32, bool)>::new(), 0);

@@ -196,7 +196,7 @@ impl ExactlyOnce {
         self.shared.wants_save = true;
     }
 
-    /// Forgets idle partitions and unmatched messages. Of the `batches`, so many are `acked`.
+    /// Forgets idle partitions and unmatched messages. `acked` and `batches` are counts of batches.
     pub fn handle_timeout(&mut self, now: Millis, acked: u64, batches: u64) {
         let (began_at, acked_before) = self.period;
         if now.since(began_at) < IDLE {

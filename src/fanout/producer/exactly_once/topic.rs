@@ -19,7 +19,7 @@ pub(super) const READ_BYTES: u64 = 1 << 20;
 const FIRST_COUNT: u32 = 256;
 /// The pause after a request without a usable answer.
 const PAUSE: Duration = Duration::from_millis(250);
-/// A log may look too short for this many times `settle`, as while its server starts.
+/// How long a log may appear too short, as while its server starts, in multiples of `settle`.
 const SETTLES_OF_GRACE: u32 = 5;
 pub(super) const NOT_REPLAYED: &str = "the source has not replayed its messages unchanged";
 
@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub settle: Duration,
     /// How many more messages may be found.
     pub room: usize,
-    /// So many of the messages that a replay will leave out are counted as delivered already.
+    /// The number of messages that a replay will skip and that already count as delivered.
     pub counted: u64,
     pub wants_save: bool,
     /// The reasons for possible repeats that the feed has not taken yet.
