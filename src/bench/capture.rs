@@ -44,8 +44,7 @@ How the figures are measured:
   p50_us, p99_us           from the server's commit time until the sink has acked, at 450 one-row
                            transactions a second; for pg_recvlogical, measured with a bare reader
                            in this process
-  ratio                    tidegate's median divided by that of pg_recvlogical. The target for CPU
-                           is at most 0.125, with the workload bulk and --sink null
+  ratio                    tidegate's median divided by that of pg_recvlogical
 All figures are medians of the runs. Both sides drain the same WAL from identical slots. With
 --sink null the figures cover only the capture: there is no network hop and no broker, and the
 daemon acks each send in its own thread.")]

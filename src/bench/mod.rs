@@ -48,7 +48,7 @@ pub(crate) enum Benchmark {
     Capture {
         #[command(flatten)]
         args: capture::CaptureArgs,
-        /// Compare the rates with and without exactly_once instead; the target is 0.95
+        /// Compare the rates with and without exactly_once instead
         #[arg(long)]
         exactly_once: bool,
     },
