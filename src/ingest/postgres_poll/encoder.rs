@@ -55,6 +55,8 @@ pub(super) struct RowEncoder {
     key_columns: Vec<String>,
     /// The number of columns before those of the message.
     skipped: usize,
+    /// A row can change and keep its key, and no `xmin` tells its versions apart.
+    is_ambiguous: bool,
     tuple: TupleBuilder,
     /// `tuple` has the values of the next row already.
     has_values: bool,
@@ -100,6 +102,7 @@ impl RowEncoder {
             is_kept,
             key_columns: layout.identity.key_columns.clone(),
             skipped,
+            is_ambiguous: layout.rule.has_versions && !layout.rule.has_xmin,
             tuple: TupleBuilder::new(),
             has_values: false,
             read_at: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us: 0 },
@@ -129,8 +132,8 @@ impl RowEncoder {
             Some(_) => self.build_key_tuple(key)?,
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
-        let (envelope, ids) = (&mut self.envelope, self.ids);
-        let message = RowMessage { row: &row, envelope, id, key, ids, versioned };
+        let (envelope, ids, is_ambiguous) = (&mut self.envelope, self.ids, self.is_ambiguous);
+        let message = RowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
         let appended = match &self.labels {
             None => write(batch, &self.route, message, unread, deferred),
             Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
@@ -291,6 +294,7 @@ struct RowMessage<'r> {
     key: &'r [u8],
     ids: RowIds,
     versioned: &'r [u8],
+    is_ambiguous: bool,
 }
 
 impl Message for RowMessage<'_> {
@@ -303,10 +307,16 @@ impl Message for RowMessage<'_> {
     }
 
     /// An update can keep the key and the tracking value, and restore earlier values. Its id then
-    /// depends on what was sent before, so it may differ in a replay.
+    /// depends on what was sent before, so it may differ in a replay. Without `xmin` that update
+    /// equals the earlier version, so such a row's position is valid for one reading only.
     fn position(&mut self) -> Position {
         let values = self.row.new.map_or(&[][..], |tuple| tuple.wire());
-        Position::stable(self.ids.id(self.versioned) ^ XxHash3_128::oneshot(values))
+        let key = self.ids.id(self.versioned);
+        if self.is_ambiguous {
+            let read_at = self.row.tx.commit_time_us.cast_unsigned();
+            return Position::unstable(key ^ XxHash3_128::oneshot_with_seed(read_at, values));
+        }
+        Position::stable(key ^ XxHash3_128::oneshot(values))
     }
 
     #[inline(always)]
@@ -355,7 +365,8 @@ mod tests {
         let mut envelope = Envelope::new(options);
         let [first, replayed, updated] = [(1, "k1"), (2, "k1"), (1, "k2")].map(|(id, text)| {
             let (envelope, versioned) = (&mut envelope, text.as_bytes());
-            RowMessage { row: &row, envelope, id, key: b"k", ids, versioned }.position()
+            RowMessage { row: &row, envelope, id, key: b"k", ids, versioned, is_ambiguous: false }
+                .position()
         });
         assert!(first == replayed && first != updated);
     }

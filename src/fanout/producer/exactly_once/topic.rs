@@ -242,7 +242,7 @@ impl Topic {
             Ok(())
         });
         if has_unstable {
-            self.report(shared, id, "rows of a snapshot are read again");
+            self.report(shared, id, "rows of a snapshot, or polled without xmin, are read again");
         }
         if let Some(each) = polled.body_len().checked_div(polled.count.into()) {
             let most = u64::from(self.count.unwrap_or(FIRST_COUNT)) * 4;
