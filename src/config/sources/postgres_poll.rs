@@ -69,6 +69,11 @@ impl PollPlan {
     pub fn is_destructive(&self) -> bool {
         self.delete_after_read || self.processed_column.is_some()
     }
+
+    /// The custom query limits its own rows, so that more may follow a short page.
+    pub fn has_short_pages(&self) -> bool {
+        self.custom_query.as_deref().is_some_and(custom_query::may_page)
+    }
 }
 
 pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)> {

@@ -513,14 +513,15 @@ impl Table {
         handled
     }
 
-    /// Every row of the page is handled. A short page ends its range.
+    /// Every row of the page is handled. A short page ends its range, unless the query limits it.
     pub fn handle_page_end(&mut self, cx: &mut SourceCtx<'_>) {
         if let (Some(key), Some(layout)) = (self.page.repeated_key.take(), &self.layout) {
             let finding = catalog::repeated_key(layout, &key);
             return self.handle_finding(cx, &finding);
         }
         self.error = None;
-        if self.page.is_cut || self.page.rows >= self.plan.batch_size {
+        let Page { is_cut, rows, .. } = self.page;
+        if is_cut || rows >= self.plan.batch_size || rows > 0 && self.plan.has_short_pages() {
             return;
         }
         let settled = self.scan.finish_range(cx.now.mono);

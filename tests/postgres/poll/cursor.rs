@@ -167,6 +167,19 @@ fn a_custom_query_binds_its_values_and_keeps_ties() {
 }
 
 #[test]
+fn limits_inside_a_custom_query_choose_values_and_hold_no_row_back() {
+    let query = "SELECT id, ARRAY(SELECT n FROM generate_series(1, 9) n WHERE o.id > $offset \
+                 ORDER BY n DESC LIMIT 2)::text AS top FROM (SELECT * FROM $table \
+                 WHERE id > $offset ORDER BY id FETCH FIRST 5 ROWS ONLY) o";
+    let mut stage = stage(ORDERS, &format!("custom_query = {query:?}"));
+    // One pass has to read every row.
+    stage.source = stage.source.replace("20ms", "10m");
+    insert(&stage, 30);
+    expect(&stage, &mut stage.start(), 1..=30);
+    assert_eq!(stage.got("orders")[0].payload["data"]["top"], "{9,8}");
+}
+
+#[test]
 fn a_pause_and_a_restart_continue_at_the_cursor() {
     let stage = stage(ORDERS, "");
     let mut daemon = stage.start();

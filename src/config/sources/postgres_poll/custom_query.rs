@@ -2,8 +2,8 @@
 //!
 //! The source runs the query as a subquery, and orders and limits its rows itself. Two forms would
 //! lose rows there, and are rewritten: `> $offset` becomes `>=`, which keeps the rows that tie with
-//! the last one read, and a final `LIMIT $limit` is removed, like the limit of a subquery that has
-//! the `$offset`.
+//! the last one read, and a final `LIMIT $limit` is removed, like the limit of a subquery that
+//! pages by `$offset`.
 
 use crate::config::TableName;
 use crate::config::reader::{Words, short, words};
@@ -26,7 +26,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Token>, Words> {
         let expected = format!("at most {MAX_BYTES} bytes without NUL");
         return Err(words(format!("{} bytes", text.len()), expected, "move the query to a view"));
     }
-    let lexemes = without_inner_limits(lexemes(text)?)?;
+    let lexemes = without_page_limits(lexemes(text)?);
     let (mut tokens, mut sql, mut depth) = (Vec::new(), String::new(), 0_i32);
     for lexeme in without_tail(&lexemes) {
         depth += i32::from(*lexeme == "(") - i32::from(*lexeme == ")");
@@ -122,33 +122,63 @@ fn without_tail<'l, 't>(mut lexemes: &'l [&'t str]) -> &'l [&'t str] {
     }
 }
 
-/// Removes the limit of each subquery that compares with `$offset`, because it would return the
-/// same rows for ever. A count of 0 or 1 stays, as in `OFFSET 0` or a lookup's `LIMIT 1`.
-fn without_inner_limits(mut lexemes: Vec<&str>) -> Result<Vec<&str>, Words> {
-    // The depth of each open SELECT, and whether it has an `$offset`.
-    let (mut selects, mut depth) = (Vec::<(i32, bool)>::new(), 0);
-    for at in 0..lexemes.len() {
-        let lexeme = lexemes[at];
-        let is = |word: &str| lexeme.eq_ignore_ascii_case(word);
-        depth += i32::from(is("(")) - i32::from(is(")"));
-        selects.truncate(selects.partition_point(|(level, _)| *level <= depth));
-        if is("select") {
-            selects.push((depth, false));
+/// The query, or a part of it in parentheses.
+struct Level<'w> {
+    is_query: bool,
+    /// It and all levels around it are tables of a FROM or WITH clause. So it is read once, and not
+    /// for each row.
+    is_table: bool,
+    /// The column that it compares with `$offset`, unless it is sorted in another order.
+    paged_by: Option<&'w str>,
+}
+
+/// Removes the final `LIMIT` of each subquery that reads the next rows after `$offset`, because it
+/// could return the same rows for ever. Any other limit chooses rows, and stays.
+fn without_page_limits(mut lexemes: Vec<&str>) -> Vec<&str> {
+    let places: Vec<usize> = (0..lexemes.len()).filter(|at| lexemes[*at] != " ").collect();
+    let words: Vec<String> = places.iter().map(|at| lexemes[*at].to_ascii_lowercase()).collect();
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let mut levels: Vec<Level<'_>> = Vec::new();
+    for at in 0..words.len() {
+        let (before, rest) = words.split_at(at);
+        if let ["(", next, ..] = rest {
+            let is_table = matches!(before, [.., "from" | "join" | "as" | "materialized"])
+                && levels.last().is_none_or(|outer| outer.is_table);
+            let is_query = matches!(*next, "select" | "with");
+            levels.push(Level { is_query, is_table, paged_by: None });
+        } else if rest[0] == ")" {
+            levels.pop();
+        } else if let [.., column, ">"] | [.., column, ">", "="] = before
+            && placeholder(rest[0]) == Some("offset")
+            && let Some(query) = levels.iter_mut().rfind(|level| level.is_query)
+        {
+            query.paged_by = Some(*column);
         }
-        let Some((level, has_offset)) = selects.last_mut() else { continue };
-        *has_offset |= placeholder(lexeme) == Some("offset");
-        if *has_offset && *level > 0 && (is("limit") || is("fetch") || is("offset")) {
-            match lexemes[at + 1..] {
-                [" ", "0" | "1", ..] => {}
-                [" ", _, ")", ..] | [" ", _, " ", ")", ..] if is("limit") => {
-                    lexemes[at..at + 3].fill("");
-                }
-                _ => return Err(own_limit(lexeme)),
+        let Some(level) = levels.last_mut() else { continue };
+        match rest {
+            ["order", "by", _, ".", column, next, ..] | ["order", "by", column, next, ..] => {
+                let ascends = matches!(*next, "limit" | "asc" | ",");
+                level.paged_by = level.paged_by.filter(|it| it == column && ascends);
             }
+            ["limit", "0" | "1", ..] => {}
+            ["limit", _, ")", ..] if level.is_table && level.paged_by.is_some() => {
+                lexemes[places[at]..=places[at + 1]].fill("");
+            }
+            _ => {}
         }
     }
     lexemes.retain(|lexeme| !lexeme.is_empty());
-    Ok(lexemes)
+    lexemes
+}
+
+/// Whether a subquery has kept a limit, and may return further rows for a later `$offset`.
+pub(super) fn may_page(tokens: &[Token]) -> bool {
+    let is_limit = |word: &&str| ["limit", "fetch"].iter().any(|it| word.eq_ignore_ascii_case(it));
+    let has_limit = |token: &Token| match token {
+        Token::Sql(sql) => lexemes(sql).unwrap_or_default().iter().any(is_limit),
+        _ => false,
+    };
+    tokens.contains(&Token::Offset) && tokens.iter().any(has_limit)
 }
 
 /// Words, quoted texts and single characters. A run of white space and comments is one blank.

@@ -59,8 +59,12 @@ fn placeholders_are_found_outside_quotes_and_comments() {
         ("a>='$offset' AND b < '$now' - $now_unix", "a>= {Offset} AND b < {Now} - {NowUnix}"),
         ("'a''$x' \"$x\" E'\\'$x' $q$ $x; $q$ a$b", "'a''$x' \"$x\" E'\\'$x' $q$ $x; $q$ a$b"),
         ("a -- $x\n /* ; /* $x */ */ (b LIMIT 1)", "a (b LIMIT 1)"),
-        ("(SELECT a WHERE (b > $offset) LIMIT 100) c", "(SELECT a WHERE (b >= {Offset}) ) c"),
-        ("(select a > $offset limit $limit )", "(select a >= {Offset}  )"),
+        ("FROM (SELECT WHERE (b > $offset) LIMIT 9) c", "FROM (SELECT WHERE (b >= {Offset}) ) c"),
+        ("as (select a > $offset limit $limit )", "as (select a >= {Offset}  )"),
+        (
+            "JOIN (SELECT WHERE a >= $offset ORDER BY t.A, b LIMIT 9)",
+            "JOIN (SELECT WHERE a >= {Offset} ORDER BY t.A, b )",
+        ),
         ("(SELECT (SELECT a LIMIT 5) > $offset)", "(SELECT (SELECT a LIMIT 5) >= {Offset})"),
     ] {
         assert_eq!(rewritten(query).as_deref(), Some(expected));
@@ -68,9 +72,26 @@ fn placeholders_are_found_outside_quotes_and_comments() {
 }
 
 #[test]
+fn a_subquery_keeps_every_limit_that_is_not_that_of_a_page() {
+    for query in [
+        "FROM a, LATERAL (SELECT WHERE b >= $offset ORDER BY b LIMIT 3) c",
+        "SELECT ARRAY(SELECT b WHERE b >= $offset LIMIT 3)",
+        "SELECT (SELECT json_agg(c) FROM (SELECT WHERE b >= $offset LIMIT 3) c)",
+        "FROM (SELECT WHERE b >= $offset ORDER BY b DESC LIMIT 3) c",
+        "FROM (SELECT WHERE b >= $offset ORDER BY t.score LIMIT 3) c",
+        "FROM (SELECT WHERE EXISTS (SELECT WHERE b >= $offset) LIMIT 3) c",
+        "FROM (SELECT WHERE b >= $offset LIMIT 1) c",
+        "FROM (SELECT WHERE b >= $offset LIMIT 3 OFFSET 2) c",
+        "FROM (SELECT WHERE b >= $offset LIMIT 3 FOR UPDATE SKIP LOCKED) c",
+        "FROM (SELECT WHERE b >= $offset FETCH FIRST 3 ROWS ONLY) c",
+    ] {
+        assert_eq!(rewritten(query), Some(query.replace("$offset", "{Offset}")));
+    }
+}
+
+#[test]
 fn a_query_that_could_skip_rows_or_leave_its_subquery_is_refused() {
     let skipping = ["a LIMIT 10", "a LIMIT $limit FOR UPDATE", "a <> $offset", "a > f($offset)"];
-    assert_eq!(rewritten("(SELECT a > $offset FETCH FIRST 5 ROWS ONLY)"), None);
     for query in skipping.into_iter().chain(["a; b", "a) b (", "'a", "/* a", "$$a", "$1", " ;"]) {
         assert_eq!(rewritten(query), None, "{query}");
     }
