@@ -56,6 +56,7 @@ pub(crate) fn query(plan: &PollPlan, table: &TableName) -> String {
          has_column_privilege(c.oid, -2::int2, 'SELECT') IS FALSE AS hides_xmin, \
          has_table_privilege(c.oid, 'DELETE') AS may_delete, \
          has_column_privilege(c.oid, a.attnum, 'UPDATE') AS may_update, \
+         has_function_privilege('pg_is_wal_replay_paused()', 'EXECUTE') AS may_see_pause, \
          {MAY_READ_WAL} AS may_read_wal, {DEFINITION} AS definition, \
          a.attnum, a.attname, a.atttypid, a.attcollation, a.attnotnull, \
          greatest(a.atttypmod, t.typtypmod) AS atttypmod, \

@@ -26,6 +26,7 @@ mod setback;
 pub(crate) mod settings;
 pub(crate) mod sql;
 mod stall;
+mod standby;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -32,6 +32,15 @@ const REPEATS_HOUR: &str = "(SELECT timezone(name, now() + interval '65 minutes'
      - timezone(name, now() - interval '65 minutes') < interval '130 minutes' \
      FROM set_config('TimeZone', NULL, true) name)";
 
+/// Why a standby gets no new rows from its primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Halt {
+    Paused,
+    Disconnected,
+    /// Disconnected, but an archive may still feed it.
+    Restoring,
+}
+
 /// The answer to [`statements`].
 #[derive(Debug, Default)]
 pub(super) struct Probe {
@@ -54,6 +63,7 @@ pub(super) struct Probe {
     /// See [`REPLAY`].
     pub replayed: Option<Millis>,
     pub replayed_all: Option<Millis>,
+    pub halt: Option<Halt>,
     pub wal: Option<Wal>,
 }
 
@@ -71,9 +81,9 @@ impl Probe {
         let number = |index| text(4, index)?.parse::<i64>().ok();
         let is_standby = layout.tracking().is("is_standby");
         let wal = || {
-            let (started, timeline, end) = (number(6)?, number(7)?, number(8)?);
-            let has_streamed = text(4, 10) == Some("t");
-            Some(Wal { started, timeline, end, is_standby, recovered: number(9), has_streamed })
+            let (started, timeline, end) = (number(7)?, number(8)?, number(9)?);
+            let has_streamed = text(4, 11) == Some("t");
+            Some(Wal { started, timeline, end, is_standby, recovered: number(10), has_streamed })
         };
         Probe {
             oid: text(0, 0).and_then(|oid| oid.parse().ok()),
@@ -89,6 +99,12 @@ impl Probe {
             repeats_hour: text(4, 3) == Some("t"),
             replayed: count(4).map(Millis),
             replayed_all: count(5).map(Millis),
+            halt: match text(4, 6) {
+                Some("paused") => Some(Halt::Paused),
+                Some("disconnected") => Some(Halt::Disconnected),
+                Some("restoring") => Some(Halt::Restoring),
+                _ => None,
+            },
             wal: wal(),
         }
     }
@@ -219,6 +235,22 @@ fn oldest_start(layout: &Layout) -> String {
     )
 }
 
+/// A [`Halt`]. Every role sees whether a WAL receiver is connected, which it stays while the
+/// primary is idle. A standby that only reads an archive has no received position.
+fn halt(layout: &Layout) -> String {
+    let facts = layout.tracking();
+    if !facts.is("is_standby") || !facts.is("may_read_wal") {
+        return "NULL".into();
+    }
+    let is_paused = if facts.is("may_see_pause") { "pg_is_wal_replay_paused()" } else { "false" };
+    format!(
+        "CASE WHEN NOT pg_is_in_recovery() THEN NULL WHEN {is_paused} THEN 'paused' \
+         WHEN pg_last_wal_receive_lsn() IS NULL OR EXISTS (SELECT FROM pg_stat_wal_receiver) \
+         THEN NULL WHEN current_setting('restore_command') = '' THEN 'disconnected' \
+         ELSE 'restoring' END"
+    )
+}
+
 /// The fields of a [`Probe`] from `xids` on.
 fn server_state(layout: &Layout, limits: Limits<'_>) -> String {
     let (rule, facts) = (&layout.rule, layout.tracking());
@@ -226,11 +258,12 @@ fn server_state(layout: &Layout, limits: Limits<'_>) -> String {
     let newest = is_aged.then(|| rule.newest(layout, Limits { recent_rows: None, ..limits }));
     let reuses_values = matches!(rule.scale, Scale::Integer | Scale::Numeric);
     format!(
-        "SELECT pg_snapshot_xmin(it), pg_snapshot_xmax(it), {}, {}, {}, {} \
+        "SELECT pg_snapshot_xmin(it), pg_snapshot_xmax(it), {}, {}, {}, {}, {} \
          FROM pg_current_snapshot() it",
         newest.as_deref().unwrap_or("NULL"),
         if rule.scale == Scale::Local && limits.is_full { REPEATS_HOUR } else { "false" },
         if facts.is("is_standby") { REPLAY } else { "NULL, NULL" },
+        halt(layout),
         if reuses_values && facts.is("may_read_wal") { WAL } else { "NULL" },
     )
 }

@@ -18,6 +18,7 @@ use super::progress::{Progress, SavedTable};
 use super::scan::Scan;
 use super::setback::{self, Setback};
 use super::sql;
+use super::standby::Standby;
 use super::tracking::{Limits, Rule};
 use super::unacked::Unacked;
 use super::watermark::Watermark;
@@ -86,6 +87,7 @@ pub(super) struct Table {
     scan: Scan,
     watermark: Watermark,
     audit: Audit,
+    standby: Standby,
     /// The journal was full at the last probe.
     is_full: bool,
     /// Rows were appended since the last probe.
@@ -125,6 +127,7 @@ impl Table {
             scan: Scan::default(),
             watermark: Watermark::new(&Rule::default()),
             audit: Audit::default(),
+            standby: Standby::default(),
             is_full: false,
             has_sent: false,
             sequence_seen: (None, Millis(0)),
@@ -373,6 +376,7 @@ impl Table {
         }
         self.ignores_sequence = (self.ignores_sequence || is_held)
             && setback::is_sequence_unused(&self.progress, &probe);
+        self.standby.handle_probe(cx.now.mono, probe.halt, self.plan.degraded_after);
         self.watermark.handle_probe(cx.now.mono, &probe, self.is_full);
         self.scan.handle_probe(cx.now, layout, probe);
         self.pass = Some(0);
@@ -563,7 +567,9 @@ impl Table {
         let waited = self.blocked_since.zip(self.layout.as_ref());
         let wait =
             waited.map(|(since, it)| audit::wait(&self.plan, it, &self.scan, now.since(since)));
-        if let Some(condition) = self.audit.condition(&self.name, now).or(wait) {
+        let all = [self.audit.condition(&self.name, now), self.standby.condition(), wait];
+        if let Some(condition) = all.into_iter().flatten().min_by_key(|it| it.0 == reason::RUNNING)
+        {
             return Some(condition);
         }
         let finding = catalog::null_keys(self.layout.as_ref().filter(|_| self.has_null_keys)?);

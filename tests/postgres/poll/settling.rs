@@ -1,7 +1,7 @@
 //! Rows ahead of the others, tables without proof, and changes to what a cursor means.
 
 use super::*;
-use crate::support::Postgres;
+use crate::support::{Postgres, Stop};
 
 const BY_AT: &str = "tracking_column = \"at\"\n";
 
@@ -235,6 +235,42 @@ fn a_standby_delivers_a_late_commit_and_its_promotion_repeats_nothing() {
     standby.sql("select pg_promote()");
     standby.sql("insert into orders default values");
     assert!(ids(&stage.wait_for(&mut daemon, "orders", 5))[4] > 4);
+}
+
+#[test]
+fn a_standby_that_stops_following_says_so_to_a_role_without_privileges() {
+    let mut stage = stage(ORDERS, "degraded_after = \"100ms\"");
+    restrict(&mut stage, "select on orders");
+    let standby = Postgres::start();
+    standby.follow(&stage.pg);
+    stage.connection = standby.url_of("reader", Some("r"), "postgres");
+    let mut daemon = stage.start();
+    let stays_quiet = |daemon: &mut Daemon| {
+        let is_quiet = |it: serde_json::Value| it["reason"] == "" && it["detail"] == "";
+        eventually(limit(), "no finding", || when(is_quiet(stage.source(daemon)?)));
+        let began = standby.value("select now()");
+        let polled = format!(
+            "select bool_or(query_start > '{began}'::timestamptz + '500 ms') \
+             from pg_stat_activity where usename = 'reader'"
+        );
+        eventually(limit(), "later polls", || when(standby.value(&polled) == "t"));
+        assert_eq!(stage.source(daemon).map(is_quiet), Some(true));
+    };
+    stays_quiet(&mut daemon);
+    standby.sql("select pg_wal_replay_pause()");
+    stage.reason(&mut daemon, "upstream_ended_stream");
+    shows(&stage, &daemon, "replay is paused");
+    standby.sql("select pg_wal_replay_resume()");
+    stays_quiet(&mut daemon);
+    stage.pg.stop(Stop::Immediate);
+    stage.reason(&mut daemon, "upstream_ended_stream");
+    shows(&stage, &daemon, "not connected to its primary");
+    standby.set("restore_command", "false");
+    shows(&stage, &daemon, "only from its archive");
+    stage.reason(&mut daemon, "");
+    standby.set("primary_conninfo", "");
+    standby.restart();
+    stays_quiet(&mut daemon);
 }
 
 #[test]
