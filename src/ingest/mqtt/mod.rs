@@ -183,6 +183,9 @@ impl Mqtt {
     fn close(&mut self, cx: &mut SourceCtx<'_>) {
         if self.is_open() {
             self.outgoing.push(Outgoing::Disconnect);
+        } else if self.phase == Phase::Saving {
+            self.session.withdraw();
+            cx.request(Action::SaveNow);
         }
         self.flush(cx);
         if !matches!(self.phase, Phase::Closed | Phase::Closing { .. }) {
@@ -218,6 +221,11 @@ impl Source for Mqtt {
         match event {
             SourceEvent::Worker(WorkerEvent::Mqtt(id, event)) if id == self.connection => {
                 let result = self.handle_worker(cx, event);
+                // A proxy accepts and ends connections for as long as its broker is down.
+                if result.is_err() && self.phase == Phase::Connecting {
+                    self.session.withdraw();
+                    cx.request(Action::SaveNow);
+                }
                 if result.is_ok() || !self.is_draining {
                     return result;
                 }

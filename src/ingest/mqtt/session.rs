@@ -2,6 +2,7 @@
 //!
 //! A CONNECT may replace a lost session by an empty one, which the next CONNECT finds present. So
 //! every filter is saved as unconfirmed before a CONNECT, and is subscribed again after a crash.
+//! That save also notes the CONNECT. If its answer is never saved, a gap is recorded in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +31,8 @@ struct State {
     gaps: u64,
     /// The times between which the last of them may have lost messages.
     last_gap: Option<(u64, u64)>,
+    /// A CONNECT may have reached the broker, and its answer is not known.
+    is_unanswered: bool,
 }
 
 pub(super) struct Session {
@@ -44,7 +47,9 @@ pub(super) struct Session {
     lowered: BTreeSet<usize>,
     /// The filter of each UNSUBSCRIBE without an answer.
     removing: BTreeMap<u16, String>,
-    /// This connection has found the session lost.
+    /// A CONNECT before this connection's has no known answer, and may have replaced the session.
+    is_in_doubt: bool,
+    /// This connection has found the session lost, or in doubt.
     is_lost: bool,
     /// The broker ends the session with the connection.
     is_transient: bool,
@@ -60,6 +65,7 @@ impl Session {
             refused: BTreeMap::new(),
             lowered: BTreeSet::new(),
             removing: BTreeMap::new(),
+            is_in_doubt: false,
             is_lost: false,
             is_transient: false,
         })
@@ -71,6 +77,12 @@ impl Session {
         let configured = self.plan.subscriptions.iter().map(|it| it.filter.text().to_owned());
         let all = self.before.keys().cloned().chain(configured);
         self.state.filters = all.map(|filter| (filter, None)).collect();
+        self.is_in_doubt = std::mem::replace(&mut self.state.is_unanswered, true);
+    }
+
+    /// The CONNECT of the last [`Session::prepare`] was not sent, or not accepted.
+    pub fn withdraw(&mut self) {
+        self.state.is_unanswered = self.is_in_doubt;
     }
 
     /// The connection has failed. The broker may have been killed, and may resume an older copy of
@@ -93,7 +105,9 @@ impl Session {
         if is_resumed {
             state.filters.extend(before);
         }
-        let since = state.delivered_at.take_if(|_| !is_resumed).filter(|_| !plan.clean_start);
+        (state.is_unanswered, self.is_in_doubt) = (false, self.is_in_doubt && is_resumed);
+        let has_gap = !is_resumed || self.is_in_doubt;
+        let since = state.delivered_at.take_if(|_| has_gap).filter(|_| !plan.clean_start);
         if let Some(since) = since {
             (state.gaps, state.last_gap) = (state.gaps + 1, Some((since, now.0)));
         }
@@ -176,9 +190,11 @@ impl Session {
 
     fn gap(&self) -> Option<String> {
         let [from, to] = <[u64; 2]>::from(self.state.last_gap?).map(UnixMicros);
-        Some(format!(
-            "the broker had lost the session: messages from {from} to {to} may be missing"
-        ))
+        let cause = match self.is_in_doubt {
+            true => "the source stopped during a login, which may have replaced a lost session",
+            false => "the broker had lost the session",
+        };
+        Some(format!("{cause}: messages from {from} to {to} may be missing"))
     }
 
     pub fn gaps(&self) -> u64 {

@@ -44,6 +44,13 @@ impl Rig {
         self.call(|source, cx| source.handle_event(cx, event)).unwrap();
     }
 
+    /// The connection ends.
+    fn fail(&mut self) {
+        let ended = MqttEvent::Ended(reason::BROKER_UNREACHABLE, String::new());
+        let event = SourceEvent::Worker(WorkerEvent::Mqtt(self.source.connection, ended));
+        assert!(self.call(|source, cx| source.handle_event(cx, event)).is_err());
+    }
+
     fn receive(&mut self, packet: Incoming) {
         self.event(MqttEvent::Packets(vec![packet]));
     }
@@ -122,15 +129,45 @@ fn a_resumed_session_is_changed_only_where_it_differs_or_may_be_empty() {
     rig.dial();
     let mut rig = Rig::new(V311, Some(&rig.source.checkpoint()));
     assert_eq!(rig.connect(true), [Outgoing::Subscribe(1, 0)]);
-    assert_eq!((rig.reason(), rig.source.session.gaps()), (reason::CONNECTING, 1));
+    assert_eq!(rig.reason(), reason::CONNECTING);
+}
+
+#[test]
+fn a_crash_before_the_connack_is_saved_is_one_gap_at_the_next_start() {
+    let mut rig = Rig::new("", Some(&golden()));
+    rig.dial();
+    let saved = rig.source.checkpoint();
+    rig.receive(Incoming::Accepted(Accepted::default()));
+    // The broker now has the empty session of that CONNECT.
+    let mut rig = Rig::new("", Some(&saved));
+    rig.dial();
+    rig.fail();
+    rig.connect(true);
+    rig.receive(Incoming::SubAck(1, Ok(1)));
+    assert_eq!((rig.reason(), rig.source.session.gaps()), (reason::SESSION_LOST, 2));
+    let mut rig = Rig::new("", Some(&rig.source.checkpoint()));
+    rig.connect(true);
+    assert_eq!((rig.reason(), rig.source.session.gaps()), (reason::RUNNING, 2));
+}
+
+#[test]
+fn a_connect_that_fails_or_is_never_sent_is_no_gap() {
+    let mut rig = Rig::new("", Some(&golden()));
+    rig.dial();
+    rig.fail();
+    assert!(rig.actions.iter().any(|action| matches!(action, Action::SaveNow)));
+    let mut rig = Rig::new("", Some(&rig.source.checkpoint()));
+    rig.call(|source, cx| source.start(cx)).unwrap();
+    rig.event(MqttEvent::Dialed);
+    rig.connect(true);
+    assert_eq!(rig.source.session.gaps(), 1);
 }
 
 #[test]
 fn a_failed_connection_is_followed_by_a_new_subscription() {
     let mut rig = Rig::new(V311, Some(&golden()));
     assert!(!rig.connect(true).contains(&Outgoing::Subscribe(1, 0)));
-    let ended = MqttEvent::Ended(reason::BROKER_UNREACHABLE, String::new());
-    assert!(rig.call(|source, cx| source.handle_worker(cx, ended)).is_err());
+    rig.fail();
     assert!(rig.connect(true).contains(&Outgoing::Subscribe(1, 0)));
 }
 
