@@ -16,7 +16,7 @@ const ONLY_A: &str = "routing.admission.mode = \"denylist\"\n\
                       routing.admission.denylist = [{ stream = \"scripted\", topic = \"b\" }]\n";
 
 /// The directory with the examples of `tidegate-source`.
-static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
+pub static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
     let usual = || Path::new(env!("CARGO_TARGET_TMPDIR")).join("plugins");
     if let Some(built) = std::env::var_os("TIDEGATE_TEST_PLUGINS") {
         return built.into();

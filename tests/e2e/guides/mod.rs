@@ -5,8 +5,10 @@ mod moves;
 mod outbox;
 mod page;
 mod places;
+mod postgres_failover;
 mod reader;
 mod snapshot;
+mod sources;
 
 use std::fs;
 use std::ops::Range;
@@ -20,6 +22,9 @@ use crate::support::{Cluster, Postgres, compare, eventually, when};
 use page::Page;
 use reader::Reader;
 
+/// The guides that no test follows, and why.
+const UNTESTED: [(&str, &str); 1] =
+    [("install", "its commands change the host; scripts/package checks what they install")];
 const PARTITIONS: u32 = 4;
 const RUN: &str = "tidegate run --config tidegate.toml";
 
@@ -72,6 +77,18 @@ fn is_running(source: &Value) -> bool {
     source["status"] == "Running"
 }
 
+/// A reader with a database that asks for passwords.
+fn with_postgres(test: &str) -> Option<Reader> {
+    let postgres = Postgres::start();
+    postgres.set_hba(&["host all all 127.0.0.1/32 scram-sha-256"]);
+    Reader::new(test, Some(postgres))
+}
+
+/// The blocks of a reference page from this section on, which continue a guide.
+fn reference(name: &str, heading: &str) -> Page {
+    Page::open(&format!("reference/{name}")).split(heading).1
+}
+
 /// A reader who has set up the mirror, and the rest of that guide.
 fn with_mirror(test: &str) -> Option<(Reader, Page)> {
     let (mut reader, mut page) = (Reader::new(test, None)?, Page::open("guides/mirror"));
@@ -82,13 +99,23 @@ fn with_mirror(test: &str) -> Option<(Reader, Page)> {
 
 /// A reader who has set up the capture, and the rest of that guide.
 fn with_capture(test: &str) -> Option<(Reader, Page)> {
-    let postgres = Postgres::start();
-    postgres.set_hba(&["host all all 127.0.0.1/32 scram-sha-256"]);
-    let (mut reader, mut page) = (Reader::new(test, Some(postgres))?, Page::open("guides/capture"));
+    let (mut reader, mut page) = (with_postgres(test)?, Page::open("guides/capture"));
     let explained = reader.follow(&mut page, "Set up a capture", 3);
     assert!(explained.contains("signup"), "{explained}");
     reader.follow(&mut page, "Set up a capture", 3);
     Some((reader, page))
+}
+
+#[test]
+fn every_guide_has_a_test_or_a_reason() {
+    let files = |dir| fs::read_dir(dir).expect("a directory").map(|it| it.expect("a file").path());
+    let code = files("tests/e2e/guides").map(|path| fs::read_to_string(path).expect("code"));
+    let code: String = code.collect();
+    let names = files("docs/guides").filter_map(|it| Some(it.file_stem()?.to_str()?.to_owned()));
+    let mut untested: Vec<_> =
+        names.filter(|it| !code.contains(&format!("\"guides/{it}\""))).collect();
+    untested.sort();
+    assert_eq!(untested, UNTESTED.map(|it| it.0), "follow a new guide in a test");
 }
 
 #[test]
@@ -111,6 +138,13 @@ fn route_a_postgres_table() {
     login["timestamp"] = example["timestamp"].clone();
     assert_eq!(login, example);
     reader.stop();
+    let heading = "An example of admission";
+    reader.follow(&mut reference("captures", heading), heading, 1);
+    reader.shell(&format!("tidegate check --config tidegate.toml\n{RUN}"));
+    reader.sql("INSERT INTO events VALUES (3, 'logout', 'u7', '{}')");
+    arrived(&reader, "shop", "logout", 1);
+    assert_eq!(got_in(&*reader.brokers.pair.down, &TopicName::new("shop", "logout")).len(), 4);
+    reader.stop();
     page.assert_all_ran();
 }
 
@@ -121,7 +155,12 @@ fn receive_webhooks() {
     reader.follow(&mut page, "Set up a listener", 3);
     assert_eq!(arrived(&reader, "webhooks", "events", 1)[0].raw, br#"{"hello":1}"#);
     reader.stop();
-    let replies = reader.follow(&mut page, "GitHub, Stripe and Slack", 3);
+    reader.follow(&mut page, "GitHub", 3);
+    reader.stop();
+    let mut others = reference("webhooks", "Stripe and Slack");
+    reader.follow(&mut others, "Stripe and Slack", 1);
+    reader.shell(RUN);
+    let replies = reader.follow(&mut others, "Stripe and Slack", 1);
     assert!(replies.ends_with(r#"{"challenge":"abc"}"#), "{replies}");
     for (stream, topic, payload) in [
         ("github", "pushes", r#"{"repository":{"id":1}}"#),
@@ -155,7 +194,8 @@ fn run_in_production() {
     reader.sql("BEGIN; CREATE TABLE a (); PREPARE TRANSACTION 'forgotten'");
     let mut session = reader.postgres().session("postgres");
     session.sql("BEGIN; CREATE TABLE b ()");
-    let found = reader.follow(&mut page, "Alerts", 1);
+    let heading = "WAL held by a transaction";
+    let found = reader.follow(&mut reference("captures", heading), heading, 1);
     assert!(found.contains("|idle in transaction|") && found.contains("forgotten|"), "{found}");
     reader.follow(&mut page, "Planned changes", 1);
     assert_eq!(reader.sql("SELECT count(*) FROM pg_replication_slots"), "0\n");

@@ -4,7 +4,7 @@ use tidegate::loopback::ServerVersion;
 
 use super::page::Page;
 use super::reader::Reader;
-use super::{PARTITIONS, fill_upstream, orders, write};
+use super::{PARTITIONS, fill_upstream, orders, reference, write};
 use crate::support::stage::limit;
 use crate::support::{Cluster, Groups, Loopbacks, Versions, eventually, when};
 
@@ -108,7 +108,7 @@ fn fail_over_and_fail_back() {
     let report = reader.shell("tidegate cutover --config tidegate.toml --source dr --force");
     assert!(report.contains("partition 1: upstream offsets 250 to 299"), "{report}");
     reader.stop();
-    let mut by_hand = Page::open("reference/cutover").split(BY_HAND).1;
+    let mut by_hand = reference("cutover", BY_HAND);
     reader.follow(&mut by_hand, BY_HAND, 2);
     by_hand.assert_all_ran();
     follow(&mut reader, PLANNED);

@@ -1,33 +1,45 @@
-//! The guide to the transactional outbox.
+//! The guides to the transactional outbox and to polling, which has the polled outbox.
 
 use serde_json::json;
 
-use super::{Page, Reader, arrived};
-use crate::support::{Postgres, eventually, stage::limit, when};
+use super::{Page, RUN, Reader, arrived, reference, with_postgres};
+use crate::support::{eventually, stage::limit, when};
+
+#[track_caller]
+fn assert_event(reader: &Reader, topic: &str, event_type: &str) {
+    let event = arrived(reader, "shop", topic, 1).remove(0);
+    assert_eq!((&event.payload, event.text("event_type")), (&json!({"order": 7}), event_type));
+    assert_eq!((event.id >> 76) & 15, 4, "the version of a random UUID");
+}
 
 #[test]
-fn publish_through_each_kind_of_outbox() {
-    let postgres = Postgres::start();
-    postgres.set_hba(&["host all all 127.0.0.1/32 scram-sha-256"]);
-    let Some(mut reader) = Reader::new("publish_through_each_kind_of_outbox", Some(postgres))
-    else {
-        return;
-    };
-    let mut page = Page::open("guides/outbox");
-    reader.follow(&mut page, "Prepare", 2);
-    reader.follow(&mut page, "By a captured table", 2);
-    reader.follow(&mut page, "By logical message", 1);
-    reader.follow(&mut page, "By polling", 2);
-    reader.follow(&mut page, "Publish", 3);
+fn publish_by_a_captured_table_and_by_logical_message() {
+    let Some(mut reader) = with_postgres("publish_by_a_captured_table") else { return };
+    reader.follow_all(Page::open("guides/outbox"));
+    assert_event(&reader, "orders", "placed");
+    reader.stop();
+
+    let heading = "An outbox of logical messages";
+    let mut page = reference("postgres-messages", heading);
+    reader.follow(&mut page, heading, 1);
+    reader.shell(RUN);
+    reader.shell("tidegate status emitted --config tidegate.toml --wait-caught-up --timeout 1m");
+    reader.follow(&mut page, heading, 1);
     assert_eq!(arrived(&reader, "shop", "payments", 1)[0].raw, br#"{"order": 7, "due": 19.90}"#);
-    for (topic, event_type) in [("orders", "placed"), ("mail", "confirmation")] {
-        let event = arrived(&reader, "shop", topic, 1).remove(0);
-        assert_eq!((&event.payload, event.text("event_type")), (&json!({"order": 7}), event_type));
-        assert_eq!((event.id >> 76) & 15, 4, "the version of a random UUID");
-    }
+    reader.stop();
+}
+
+#[test]
+fn poll_a_table_and_an_outbox() {
+    let Some(mut reader) = with_postgres("poll_a_table_and_an_outbox") else { return };
+    reader.follow_all(Page::open("guides/postgres-poll"));
+    assert_event(&reader, "mail", "confirmation");
     eventually(limit(), "an empty outbox", || {
         when(reader.sql("TABLE mail_outbox").trim().is_empty())
     });
     reader.stop();
-    page.assert_all_ran();
+    assert_eq!(
+        arrived(&reader, "shop", "orders", 2)[1].payload["data"],
+        json!({"id": 2, "total": 5})
+    );
 }

@@ -49,6 +49,25 @@ impl Page {
         block
     }
 
+    /// The section of the next block.
+    pub fn next_heading(&self) -> Option<String> {
+        self.0.front().map(|block| block.heading.clone())
+    }
+
+    /// Whether the next block ends with the start of a daemon.
+    pub fn starts_next(&self) -> bool {
+        let last = self.0.front().and_then(|block| block.text.lines().last());
+        last.is_some_and(|line| line.starts_with("tidegate run "))
+    }
+
+    /// Removes the blocks in this language, which are to be compared and not run.
+    pub fn extract(&mut self, language: &str) -> Vec<String> {
+        let (found, rest): (VecDeque<_>, _) =
+            self.0.drain(..).partition(|block| block.language == language);
+        self.0 = rest;
+        found.into_iter().map(|block| block.text).collect()
+    }
+
     /// The output that the page shows for the block that was taken last.
     pub fn take_output(&mut self) -> Option<String> {
         self.0.front().filter(|block| block.language == "text")?;

@@ -6,19 +6,29 @@ use std::path::PathBuf;
 use regex::{Captures, Regex};
 
 /// The keys of a configuration that name an address. A name without a port needs no colon there.
-const ADDRESS_KEYS: [&str; 6] =
-    ["address", "addresses", "listen", "connection", "connection_string", "mapping_url"];
-/// A URL's host, an IP address, or a host with a port.
+const ADDRESS_KEYS: [&str; 8] = [
+    "address",
+    "addresses",
+    "listen",
+    "connection",
+    "connection_string",
+    "mapping_url",
+    "url",
+    "broker_url",
+];
+/// A URL's host, an IP address, a host with a port, or a host in a Postgres connection string.
 const ADDRESS: &str = r"(?x) (?<lead> ://(?:[^/@\s]*@)? )? (?<address>
     \d+(?:\.\d+){3}(?::\d+)? | \[[0-9a-f]*:[0-9a-f:]*\](?::\d+)? | [a-zA-Z][\w.-]*:\d+ )
-    | ://";
+    | :// | \bhost=";
 /// A path from the root, at the start of a word.
 const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w./-]*)"#;
-/// The calls of these programs that use no address outside the configuration.
-const CALL: &str = r"(?m)(?:^|[|;&(])\s*(?<program>tidegate|openssl) +(?<command>\S+)";
-const COMMANDS: [&str; 14] = [
+/// The calls of these programs that use no address outside the configuration and the block.
+const CALL: &str =
+    r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
+const COMMANDS: [&str; 16] = [
     "abandon-batch",
     "check",
+    "config convert",
     "cutover",
     "failback",
     "plan",
@@ -31,6 +41,7 @@ const COMMANDS: [&str; 14] = [
     "verify",
     "dgst",
     "rand",
+    "-L",
 ];
 
 pub struct Places {
@@ -77,8 +88,10 @@ impl Places {
             toml::Value::Table(table) => table.iter().find_map(|(k, v)| self.foreign_in(k, v)),
             toml::Value::Array(items) => items.iter().find_map(|it| self.foreign_in(key, it)),
             toml::Value::String(text) if ADDRESS_KEYS.contains(&key) => {
-                let host = text.rsplit('@').next().and_then(|rest| rest.split('/').next());
-                let is_own = self.addresses.values().any(|own| Some(own.as_str()) == host);
+                let rest = text.split_once("://").map_or(text.as_str(), |it| it.1);
+                let hosts = rest.split('/').next()?.rsplit('@').next()?;
+                let is_own =
+                    hosts.split(',').all(|host| self.addresses.values().any(|own| own == host));
                 (!is_own || text.contains(['?', '$'])).then(|| text.clone())
             }
             _ => None,
@@ -109,6 +122,9 @@ fn only_the_tests_own_places_pass() {
         "curl http://[2001:db8::1]:80",
         "true && tidegate loopback",
         "openssl s_client",
+        "tidegate config init",
+        "mosquitto_pub -t a",
+        "SET primary_conninfo = 'host=other.invalid'",
     ] {
         assert!(places.localize(text).is_err(), "{text}");
     }
@@ -116,6 +132,9 @@ fn only_the_tests_own_places_pass() {
         ("a.addresses = ['127.0.0.1:1']", true),
         ("a.connection = 'p://u@127.0.0.1:1/d'", true),
         ("a.addresses = ['127.0.0.1:1', 'other.invalid']", false),
+        ("a.broker_url = 'm://127.0.0.1:1'", true),
+        ("a.url = 'other.invalid'", false),
+        ("a.connection = 'p://u@127.0.0.1:1,other.invalid/d'", false),
         ("a.connection = 'dbname=d'", false),
         ("a.connection = 'p://u@127.0.0.1:1/d?host=other.invalid'", false),
     ] {

@@ -23,8 +23,19 @@ use crate::support::stage::limit;
 use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually};
 
 /// All that a block finds in its `PATH`, beside `tidegate`.
-const PROGRAMS: [&str; 12] = [
-    "bash", "cat", "chmod", "curl", "cut", "date", "install", "jq", "openssl", "rm", "script",
+const PROGRAMS: [&str; 13] = [
+    "bash",
+    "cat",
+    "chmod",
+    "curl",
+    "cut",
+    "date",
+    "install",
+    "jq",
+    "mosquitto_pub",
+    "openssl",
+    "rm",
+    "script",
     "sed",
 ];
 
@@ -32,7 +43,8 @@ pub struct Reader {
     daemon: Option<Daemon>,
     /// `east` is upstream, and `west` the destination.
     pub brokers: Loopbacks,
-    postgres: Option<Postgres>,
+    /// The server that runs `sql` blocks.
+    pub postgres: Option<Postgres>,
     database: String,
     pub home: Home,
     places: Places,
@@ -97,6 +109,17 @@ impl Reader {
         output
     }
 
+    /// Follows the rest of a page, and stops the daemon before each further start.
+    #[track_caller]
+    pub fn follow_all(&mut self, mut page: Page) {
+        while let Some(heading) = page.next_heading() {
+            if page.starts_next() && self.daemon.is_some() {
+                self.stop();
+            }
+            self.follow(&mut page, &heading, 1);
+        }
+    }
+
     /// Returns the whole file.
     fn save(&mut self, text: &str) -> String {
         let mut whole = String::new();
@@ -107,6 +130,7 @@ impl Reader {
         whole.push_str(text);
         let config = toml::Value::Table(whole.parse().expect("TOML"));
         assert_eq!(self.places.foreign_in("", &config), None, "not the test's address");
+        fs::create_dir_all(self.config.parent().expect("a parent")).expect("a directory");
         fs::write(&self.config, &whole).expect("a configuration file");
         whole
     }
@@ -206,10 +230,14 @@ impl Reader {
     pub fn stop(&mut self) {
         self.daemon.take().expect("a daemon").stop();
     }
+
+    pub fn kill(&mut self) {
+        self.daemon.take().expect("a daemon").kill();
+    }
 }
 
 /// Whether the output is the shown text, in which `…` stands for any text and columns may widen.
-fn matches(output: &str, shown: &str) -> bool {
+pub fn matches(output: &str, shown: &str) -> bool {
     let pattern = regex::escape(shown).replace('…', "(?s:.*)").replace(' ', " +");
     let pattern = regex::Regex::new(r"( \+)+").expect("a pattern").replace_all(&pattern, " +");
     regex::Regex::new(&format!("^{pattern}$")).expect("a pattern").is_match(output)

@@ -1,14 +1,10 @@
 //! The guide to snapshots.
 
-use super::{Page, Postgres, Reader, arrived};
+use super::{Page, arrived, with_postgres};
 
 #[test]
 fn start_with_the_existing_rows() {
-    let postgres = Postgres::start();
-    postgres.set_hba(&["host all all 127.0.0.1/32 scram-sha-256"]);
-    let Some(mut reader) = Reader::new("start_with_the_existing_rows", Some(postgres)) else {
-        return;
-    };
+    let Some(mut reader) = with_postgres("start_with_the_existing_rows") else { return };
     let mut page = Page::open("guides/snapshot");
     reader.follow(&mut page, "Take the initial snapshot", 4);
     let rows = arrived(&reader, "shop", "customers", 1000);

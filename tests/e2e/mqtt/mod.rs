@@ -1,6 +1,6 @@
 //! `kind = "mqtt"` with the real binary and a real mosquitto.
 
-mod broker;
+pub mod broker;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -17,7 +17,7 @@ use crate::support::stage::{Got, got_in, limit};
 use crate::support::{Daemon, Home, Pair, eventually, unique_topic, when};
 use mock::{Mock, Request};
 
-const SECRET: &str = "hunter2x";
+pub const SECRET: &str = "hunter2x";
 
 struct Rig {
     home: Home,
@@ -82,8 +82,8 @@ fn wait_for_words(daemon: &Daemon, words: &[&str]) {
 }
 
 /// A search of `count` documents with one timestamp. Number 20 is large.
-fn search(request: &Request, count: u64, failed: u8) -> (u16, String) {
-    assert!(request.path.starts_with("/prefix/logs-*/_search?"), "{}", request.path);
+pub fn search(request: &Request, count: u64, failed: u8) -> (u16, String) {
+    assert!(request.path.contains("/logs-*/_search?"), "{}", request.path);
     let after = request.body["search_after"][1].as_str();
     let first = after.map_or(0, |id| id.parse::<u64>().unwrap() + 1);
     let hit = |number: u64| {
@@ -105,6 +105,7 @@ fn documents_pass_tls_partial_results_the_reply_limit_and_a_restart() {
     let partial = is_partial.clone();
     let mock = Mock::start(Some(&authority.issue(&["127.0.0.1"])), move |request| {
         assert_eq!(request.authorization, "Basic dTpodW50ZXIyeA==");
+        assert!(request.path.starts_with("/prefix/logs-*/"), "{}", request.path);
         search(&request, 30, partial.load(SeqCst).into())
     });
     let ca_file = rig.home.path().join("ca.pem");
@@ -132,7 +133,7 @@ fn documents_pass_tls_partial_results_the_reply_limit_and_a_restart() {
 
 /// The first rows of `count` with one time, in an order that changes with each request.
 fn points(query: &str, count: u64) -> Vec<u64> {
-    let cursor = query.split(['"', '\'']).nth(1).unwrap();
+    let cursor = regex::Regex::new(r"\d{4}-[\dT:.-]+Z").unwrap().find(query).unwrap().as_str();
     let limit = query.rsplit(' ').next().unwrap().trim_end_matches(')').parse().unwrap();
     let mut values =
         Vec::from_iter((0..count).filter(|_| cursor < "2020-01-01T00:00:00.000000000Z"));
@@ -141,7 +142,7 @@ fn points(query: &str, count: u64) -> Vec<u64> {
     values
 }
 
-fn influx(request: &Request, count: u64) -> (u16, String) {
+pub fn influx(request: &Request, count: u64) -> (u16, String) {
     let rows = |key: &str| points(request.body[key].as_str().unwrap(), count).into_iter();
     match (request.path.as_str(), request.authorization.split_once(' ')) {
         ("/api/v2/query?org=my%20org", Some(("Token", SECRET))) => {
@@ -153,7 +154,7 @@ fn influx(request: &Request, count: u64) -> (u16, String) {
         ("/api/v3/query_sql", Some(("Bearer", SECRET))) => {
             assert_eq!(
                 (&request.body["db"], &request.body["format"]),
-                (&json!("d"), &json!("jsonl"))
+                (&json!("metrics"), &json!("jsonl"))
             );
             let line = |n| format!("{{\"time\":\"2020-01-01T00:00:00\",\"value\":{n}}}\n");
             (200, rows("q").map(line).collect())
@@ -164,7 +165,7 @@ fn influx(request: &Request, count: u64) -> (u16, String) {
 
 const FLUX: &str = "org = 'my org'\nquery = 'filter(fn: (r) => r._time > time(v: \"$cursor\")) \
                     |> limit(n: $limit)'";
-const SQL: &str = "version = 'v3'\ndb = 'd'\n\
+const SQL: &str = "version = 'v3'\ndb = 'metrics'\n\
                    query = \"SELECT * FROM t WHERE time > '$cursor' ORDER BY time LIMIT $limit\"";
 
 fn influx_keys(mock: &Mock, version: &str) -> String {
