@@ -43,6 +43,9 @@ mod http_client;
 pub mod iggy_wire;
 pub mod ingest;
 pub mod loopback;
+#[cfg(test)]
+#[path = "../tests/support/manual.rs"]
+mod manual;
 pub mod pg_wire;
 mod plugin_abi;
 pub mod sabotage;

@@ -29,5 +29,6 @@ pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
             ([("source", &*source.info.key), ("reason", reason)], u64::from(is))
         })
     });
-    out.gauge("tidegate_mirror_bottleneck", "1 for what limits a mirror with a backlog", rows)
+    let help = "1 for what limits the mirror while it has a backlog, else 0";
+    out.gauge("tidegate_mirror_bottleneck", help, rows)
 }

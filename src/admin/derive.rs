@@ -364,13 +364,8 @@ fn not_reported(source: &ConfiguredSource) -> Condition {
         true => "no partition has been found yet",
         false => "the source has not reported yet",
     };
-    Condition {
-        status: Status::Starting,
-        reason: "discovering",
-        detail: detail.into(),
-        advice: "",
-        since: 0,
-    }
+    let reason::Reason { code, status, advice } = reason::DISCOVERING;
+    Condition { status, reason: code, detail: detail.into(), advice, since: 0 }
 }
 
 /// The worst condition of a source, and its subject. The oldest wins a tie, except that a source

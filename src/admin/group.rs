@@ -81,16 +81,18 @@ pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
     let Some(group) = &view.group else { return Ok(()) };
     let help = "1 while this member has its lease in etcd";
     out.plain_gauge("tidegate_group_lease_held", help, u64::from(group.has_lease))?;
-    let help = "Members of the group, as this member last saw them";
+    let help = "Members of the group; without a lease, as this member last saw them";
     out.plain_gauge("tidegate_group_members", help, group.members.len() as u64)?;
     let shared = || {
         let sources = view.sources.iter();
         sources.filter_map(|it| Some(([("source", &*it.info.key)], it, it.share.as_ref()?)))
     };
     let owned = shared().map(|(labels, _, share)| (labels, share.owned as u64));
-    out.gauge("tidegate_group_units_owned", "Units that this member owns", owned)?;
+    let help = "Units of a shared source that this member owns";
+    out.gauge("tidegate_group_units_owned", help, owned)?;
     let unowned = shared().map(|(labels, _, share)| (labels, share.unowned as u64));
-    out.gauge("tidegate_group_units_unowned", "Units that no member owns", unowned)?;
+    let help = "Units that no member owns; every member reports the same ones";
+    out.gauge("tidegate_group_units_unowned", help, unowned)?;
     let gaps = shared().map(|(labels, source, _)| (labels, last_gap(source) as f64 / 1e6));
     let help = "When the latest gap of this member's units was recorded, or 0";
     out.gauge("tidegate_group_last_gap_timestamp_seconds", help, gaps)

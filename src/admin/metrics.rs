@@ -2,7 +2,8 @@
 //!
 //! Labels are `source` or `connector_key`, `shard`, `status`, `reason` and `action` only, so the
 //! number of series follows the configuration and never the number of streams, topics or
-//! partitions. Counters are derived so that they never fall while the process lives.
+//! partitions. Counters are derived so that they never fall while the process lives. The help texts
+//! are also the tables of `docs/reference/metrics.md`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -118,7 +119,7 @@ impl Exposition {
                 ([("source", &*source.info.key), ("status", status.as_str())], u64::from(is))
             })
         });
-        out.gauge("tidegate_source_status", "1 for the status the source is in", status)?;
+        out.gauge("tidegate_source_status", "1 for the current status, else 0", status)?;
         let feeds = self.mirrors().flat_map(|source| {
             STATUSES.map(|status| {
                 let is = source.feeds.iter().filter(|f| f.snapshot.condition.status == status);
@@ -127,7 +128,7 @@ impl Exposition {
         });
         out.gauge("tidegate_feeds", "Feeds (upstream partitions) by status", feeds)?;
         let reasons: Vec<_> = sources.iter().flat_map(reasons_of).collect();
-        let help = "Feeds, captures and topics that stand with this reason";
+        let help = "Feeds, captures and topics with this reason";
         out.gauge("tidegate_conditions", help, reasons.into_iter())
     }
 
@@ -137,7 +138,7 @@ impl Exposition {
 
     fn encode_mirror(&self, out: &mut Out<'_>) -> fmt::Result {
         let lag = self.mirrors().filter_map(|s| Some((of_source(s), s.lag_messages()?)));
-        let help = "Messages upstream has and the copy has not, all feeds";
+        let help = "Uncopied messages of all feeds";
         out.gauge("tidegate_mirror_lag_messages", help, lag)?;
         let largest = self.mirrors().filter_map(|source| {
             let feeds = source.feeds.iter().filter_map(FeedView::lag_messages);
@@ -152,7 +153,7 @@ impl Exposition {
         });
         let trips: Vec<_> = trips.collect();
         let seconds = trips.iter().map(|(source, trip)| (*source, trip.as_secs_f64()));
-        let help = "Round trip to the destination, of the feed with the longest";
+        let help = "Minimum round trip to the destination, for the slowest feed; 0 below 1 ms";
         out.gauge("tidegate_mirror_round_trip_seconds", help, seconds)?;
         let millis = trips
             .iter()
@@ -160,14 +161,22 @@ impl Exposition {
         let help = "The round trip in milliseconds; prefer the metric in seconds";
         out.gauge("tidegate_mirror_round_trip_milliseconds", help, millis)?;
         let counters: [Family<Totals>; 8] = [
-            ("tidegate_mirror_messages", "Messages acked by the destination", |t| t.messages),
-            ("tidegate_mirror_bytes", "Bytes acked by the destination", |t| t.bytes),
+            (
+                "tidegate_mirror_messages",
+                "Acked messages; a resent tail counts once, a refill or restart counts again",
+                |t| t.messages,
+            ),
+            ("tidegate_mirror_bytes", "Bytes of the acked messages", |t| t.bytes),
             ("tidegate_mirror_errors", "Failed operations", |t| t.errors),
             ("tidegate_mirror_gaps", "Gap records", |t| t.gaps),
             ("tidegate_mirror_gap_messages", "Upstream offsets in gaps", |t| t.gap_messages),
-            ("tidegate_mirror_resets", "Histories that ended", |t| t.resets),
-            ("tidegate_mirror_sends", "Sends acked by the destination", |t| t.sends),
-            ("tidegate_mirror_sent_records", "Upstream records in those sends", |t| t.sent_records),
+            ("tidegate_mirror_resets", "Refills, restarts, lost tails and rebuilds", |t| t.resets),
+            ("tidegate_mirror_sends", "Acked sends since the process started", |t| t.sends),
+            (
+                "tidegate_mirror_sent_records",
+                "Upstream batches in the acked sends, whole or in part",
+                |t| t.sent_records,
+            ),
         ];
         for (name, help, of) in counters {
             // Before its first report a mirror would seem to start at zero and then to jump.
@@ -185,24 +194,28 @@ impl Exposition {
         let live = shards.iter().map(|(label, shard)| {
             ([("shard", label.as_str())], u64::from(shard.is_live(self.now.mono)))
         });
-        out.gauge("tidegate_shard_live", "1 while the shard's loop turns", live)?;
+        out.gauge("tidegate_shard_live", "1 while the shard's event loop runs", live)?;
         let peaks = shards
             .iter()
             .map(|(label, shard)| ([("shard", label.as_str())], shard.loop_peak_us as f64 / 1e6));
-        let help = "Longest turn of the shard's loop within the last minute";
+        let help = "Longest iteration of the event loop in the last minute";
         out.gauge("tidegate_shard_loop_max_seconds", help, peaks)?;
         let rows = |of: fn(&ShardSnapshot) -> u64| {
             shards.iter().map(move |(n, it)| ([("shard", &**n)], it.latest.as_ref().map_or(0, of)))
         };
         let gauges: [Family<ShardSnapshot>; 2] = [
             ("tidegate_buffered_bytes", "Reserved buffer bytes", |s| s.buffered),
-            ("tidegate_buffer_limit_bytes", "Bound on those", |s| s.buffer_limit),
+            (
+                "tidegate_buffer_limit_bytes",
+                "Limit on reserved bytes; one large message may add 64 MiB",
+                |s| s.buffer_limit,
+            ),
         ];
         for (name, help, of) in gauges {
             out.gauge(name, help, rows(of))?;
         }
         let counters: [Family<ShardSnapshot>; 3] = [
-            ("tidegate_shard_loop_turns", "Turns of the shard's loop", |s| s.loop_turns),
+            ("tidegate_shard_loop_turns", "Iterations of the event loop", |s| s.loop_turns),
             ("tidegate_state_saves", "State files written", |s| s.saves),
             ("tidegate_state_save_failures", "Saves that failed", |s| s.save_failures),
         ];
@@ -214,7 +227,7 @@ impl Exposition {
 
     fn encode_process(&self, out: &mut Out<'_>) -> fmt::Result {
         let build = Info::new([("version", self.view.info.version)]);
-        let help = "Version of the running program";
+        let help = "Always 1, with the version of the running program";
         let metric =
             out.encoder.encode_descriptor("tidegate_build", help, None, MetricType::Info)?;
         build.encode(metric)?;

@@ -59,5 +59,7 @@ pub const STATUS_SCHEMA: &str = include_str!("../../docs/status.schema.json");
 #[cfg(test)]
 pub(crate) mod fixture;
 #[cfg(test)]
+mod manual_tests;
+#[cfg(test)]
 #[path = "../../tests/support/schema.rs"]
 mod schema;

@@ -65,7 +65,8 @@ pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
         ]
         .map(|(state, count)| ([("source", source), ("state", state)], count as f64))
     });
-    out.gauge("tidegate_mirror_consumer_groups", "Consumer groups of the last round", groups)?;
+    let help = "Consumer groups of the last offset sync: synced, behind, active, ahead or failed";
+    out.gauge("tidegate_mirror_consumer_groups", help, groups)?;
     out.counter(
         "tidegate_mirror_consumer_offsets_stored",
         "Consumer offsets stored at the destination",
@@ -74,7 +75,8 @@ pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
     let obstacles = view.sources.iter().filter_map(|it| {
         Some(([("source", &*it.info.key)], it.readiness.as_ref()?.report.obstacles.len() as f64))
     });
-    out.gauge("tidegate_mirror_cutover_obstacles", "Obstacles in the readiness report", obstacles)?;
+    let help = "Obstacles in the readiness report of a standby";
+    out.gauge("tidegate_mirror_cutover_obstacles", help, obstacles)?;
     let seconds = |(source, it): (_, OffsetFigures)| {
         Some(([("source", source)], it.completed_at? as f64 / 1e6))
     };

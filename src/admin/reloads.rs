@@ -80,7 +80,8 @@ impl Reloads {
         let last = log.reports.back();
         let applied = last.map_or(0, |it| it.number) - log.refused;
         let counts = [([("result", "applied")], applied), ([("result", "refused")], log.refused)];
-        out.counter("tidegate_config_reloads", "Reloads of the configuration", counts.into_iter())?;
+        let help = "Reloads of the configuration: applied or refused";
+        out.counter("tidegate_config_reloads", help, counts.into_iter())?;
         let is_refused = u64::from(last.is_some_and(|it| it.error.is_some()));
         let help =
             "1 if the last reload was refused, so the daemon does not run what its file says";

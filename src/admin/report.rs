@@ -23,6 +23,7 @@ use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advisor, TO_DO, split_detail};
 use crate::status::group::GroupStatus;
+use crate::status::reason::{Reason, SHARD_STUCK};
 use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status};
 use crate::time::{Now, UnixMicros};
@@ -242,11 +243,12 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
 pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
     let stuck = view.shards.iter().filter(|shard| !shard.is_live(now.mono)).map(|shard| {
         let silence = now.mono.since(shard.turned_at);
+        let Reason { code, status, advice } = SHARD_STUCK;
         let condition = Condition {
-            status: Status::Error,
-            reason: "shard_stuck",
+            status,
+            reason: code,
             detail: format!("shard {} has not turned for {silence:?}", shard.number),
-            advice: "restart the daemon and report the stuck shard with the log",
+            advice,
             since: now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0)),
         };
         let condition = ConditionReport::new(&condition, condition.advice.to_owned());

@@ -39,7 +39,8 @@ fn encode_requests(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
         let labels = |status: u16| [("source", key.to_string()), ("status", status.to_string())];
         counts.read().map(move |(status, count)| (labels(status), count))
     });
-    out.counter("tidegate_http_requests", "Requests to a webhook source, by HTTP status", replies)
+    let help = "Requests to the path of a webhook source, by the HTTP status of the reply";
+    out.counter("tidegate_http_requests", help, replies)
 }
 
 /// A routed feed and the key of its source.
@@ -66,28 +67,29 @@ fn encode_routing(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
         let counts = Rejection::ALL.iter().zip(feed.snapshot.outlet.rejected.rejected);
         counts.map(|(reason, n)| ([("connector_key", *key), ("reason", reason.as_str())], n))
     });
-    let help = "Messages not sent to their destination, by reason";
+    let help = "Refused messages: cap, denylist, unknown (not on the allowlist), invalid_name, \
+                circuit_open, partition_id_out_of_range or too_large";
     out.counter("iggy_connector_destinations_rejected", help, rejected)?;
     let without = feeds.iter().flat_map(|(key, feed)| {
         let counts = unmatched(&feed.snapshot).into_iter();
         counts.map(|(action, n)| ([("connector_key", *key), ("action", action)], n))
     });
-    let help = "Messages without a destination of their own, by what was done with them";
+    let help = "Messages without a destination, by action: default, drop or error";
     out.counter("iggy_connector_routing_unmatched", help, without)?;
     let created = feeds.iter().map(|(key, feed)| {
         let latency = &feed.snapshot.outlet.created;
         (connector(key), latency.sum.as_secs_f64(), buckets(latency))
     });
-    let help = "How long making a stream and topic took";
+    let help = "Time to create a stream and topic";
     out.histogram("iggy_connector_destination_create_latency_seconds", help, created)
 }
 
 fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Result {
     let gauges: [Family<RoutedSnapshot>; 3] = [
-        ("tidegate_capture_pending_batches", "Batches that are not acked whole", |s| {
+        ("tidegate_capture_pending_batches", "Batches that are not fully acked", |s| {
             u64::try_from(s.pending_batches).unwrap_or(u64::MAX)
         }),
-        ("tidegate_capture_pending_bytes", "Bytes of those", |s| s.pending_bytes),
+        ("tidegate_capture_pending_bytes", "Bytes of unacked batches", |s| s.pending_bytes),
         ("tidegate_capture_failures", "Consecutive attempts that made no progress", |s| {
             u64::from(s.failures)
         }),
@@ -101,7 +103,8 @@ fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Resul
             ([("source", *key), ("stage", stage)], latency.sum.as_secs_f64(), buckets(latency))
         })
     });
-    let help = "From commit to batch (read), from batch to acks (send), and of a save";
+    let help = "From the commit of a batch's last row, by the database's clock, until the batch \
+                closes (read); from then until the position passes it (send); one save (save)";
     out.histogram("tidegate_capture_stage_seconds", help, stages)?;
     let waits = feeds.iter().map(|(key, feed)| {
         let since = feed.waiting_since.map(|since| now.mono.since(since.mono));
@@ -114,9 +117,11 @@ fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Resul
 fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     let counters: [Family<RoutedSnapshot>; 6] = [
         ("tidegate_capture_messages", "Messages acked", |s| s.counters.messages),
-        ("tidegate_capture_bytes", "Bytes of those", |s| s.counters.bytes),
+        ("tidegate_capture_bytes", "Bytes acked", |s| s.counters.bytes),
         ("tidegate_capture_errors", "Failed operations", |s| s.counters.errors),
-        ("tidegate_capture_resets", "Positions given up", |s| s.counters.resets),
+        ("tidegate_capture_resets", "Positions discarded by a reset or an accepted gap", |s| {
+            s.counters.resets
+        }),
         ("tidegate_capture_lost_tails", "Times that a destination lost acked messages", |s| {
             s.outlet.lost_tails
         }),
@@ -129,7 +134,8 @@ fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     }
     let gaps =
         feeds.iter().filter_map(|(key, c)| Some((source(key), c.snapshot.status.gap_count()?)));
-    out.counter("tidegate_capture_gaps", "Gap records", gaps)?;
+    let help = "Gap records, also the lost sessions of an MQTT source";
+    out.counter("tidegate_capture_gaps", help, gaps)?;
     let outcomes = feeds.iter().flat_map(|(key, feed)| {
         let count = |outcome| feed.snapshot.outcomes.count(outcome);
         Outcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
@@ -143,7 +149,8 @@ fn encode_files(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     let files = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.files?)));
     let rows =
         |of: fn(FileStatus) -> u64| files.clone().map(move |(key, it)| (source(key), of(it)));
-    out.gauge("tidegate_file_followed", "Files that are followed", rows(|it| it.followed))?;
+    let help = "Files that a file source follows";
+    out.gauge("tidegate_file_followed", help, rows(|it| it.followed))?;
     let help = "Bytes of followed files that are not acked";
     out.gauge("tidegate_file_backlog_bytes", help, rows(|it| it.backlog_bytes))?;
     let help = "Bytes that were seen in a file and could not be sent";
@@ -156,52 +163,57 @@ fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
     super::snapshots::encode(slots.clone(), out)?;
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
-    let help = "Bytes of log between the position and the server's end";
+    let help = "WAL between the position and the server's end";
     out.gauge("tidegate_capture_lag_bytes", help, lag)?;
     let counters: [Family<SlotStatus>; 7] = [
-        ("tidegate_capture_transactions", "Transactions acked whole", |s| s.transactions),
-        ("tidegate_capture_repeated_transactions", "Transactions that were done already", |s| {
+        ("tidegate_capture_transactions", "Fully acked transactions", |s| s.transactions),
+        ("tidegate_capture_repeated_transactions", "Resent and skipped as delivered", |s| {
             s.stream.repeated_transactions
         }),
-        ("tidegate_capture_repeated_rows", "Rows that were done already", |s| {
+        ("tidegate_capture_repeated_rows", "Resent rows, skipped as delivered", |s| {
             s.stream.repeated_rows
         }),
-        ("tidegate_capture_filtered_rows", "Rows that are not asked for", |s| {
+        ("tidegate_capture_filtered_rows", "Skipped rows of other tables and operations", |s| {
             s.stream.filtered_rows
         }),
-        ("tidegate_capture_logical_messages", "Logical messages passed over", |s| {
+        ("tidegate_capture_logical_messages", "Skipped logical messages", |s| {
             s.stream.logical_messages
         }),
-        ("tidegate_capture_rows_without_payload", "Rows that gave no payload", |s| {
+        ("tidegate_capture_rows_without_payload", "Rows with no payload in payload_column", |s| {
             s.without_payload
         }),
-        ("tidegate_capture_odd_values", "Values sent as the server's text", |s| s.odd_values),
+        (
+            "tidegate_capture_odd_values",
+            "Values sent as the server's text because they did not parse as their type",
+            |s| s.odd_values,
+        ),
     ];
     for (name, help, of) in counters {
         out.counter(name, help, slots.clone().map(|(key, slot)| (source(key), of(slot))))?;
     }
     let left =
         slots.clone().filter_map(|(key, slot)| Some((source(key), slot.wal_headroom?.as_secs())));
-    let help = "Estimated time until the slot may be lost; absent unless it nears a limit";
+    let help = "Estimated time until the slot may be lost; absent without a limit and while the \
+                slot keeps up";
     out.gauge("tidegate_capture_wal_headroom_seconds", help, left)?;
     // The log that a slot retains is unknown until the server has been queried.
     let watched: Vec<(&str, &Watch)> =
         slots.filter_map(|(key, slot)| Some((key, slot.wal.as_ref()?))).collect();
     let retained = watched.iter().map(|(key, wal)| (source(key), wal.retained));
-    let help = "Bytes of log that the database cannot remove because of the slot";
+    let help = "WAL that the slot retains";
     out.gauge("tidegate_capture_wal_retained_bytes", help, retained)?;
     let unconfirmed = watched.iter().map(|(key, wal)| (source(key), wal.unconfirmed));
-    let help = "Bytes of log behind the slot's confirmed position";
+    let help = "WAL after the slot's confirmed position";
     out.gauge("tidegate_capture_wal_unconfirmed_bytes", help, unconfirmed)?;
     let safe = watched.iter().filter_map(|(key, wal)| Some((source(key), wal.safe_wal_size?)));
-    let help = "Bytes of log until the slot may be lost; absent without a limit";
+    let help = "WAL that can be written before the slot may be lost; absent without a limit";
     out.gauge("tidegate_capture_wal_safe_bytes", help, safe)?;
     let status = watched.iter().flat_map(|(key, wal)| {
         WAL_STATUSES.map(|status| {
             ([("source", *key), ("status", status)], u64::from(wal.wal_status == status))
         })
     });
-    let help = "1 for what the server says of the slot's log";
+    let help = "1 for the slot's status: reserved, extended, unreserved or lost";
     out.gauge("tidegate_capture_wal_status", help, status)
 }
 

@@ -157,13 +157,14 @@ pub(super) fn encode<'v>(
         let counts = STAGES.into_iter().zip([it.reading, it.blocked, it.queued, it.done]);
         counts.map(|(stage, count)| ([("source", *key), ("stage", stage)], count))
     });
-    out.gauge("tidegate_capture_snapshot_tables", "Tables by the stage of their snapshot", tables)?;
+    let help = "Tables by the stage of their snapshot: queued, reading, blocked or done";
+    out.gauge("tidegate_capture_snapshot_tables", help, tables)?;
     let rows = |of: fn(&Progress) -> Option<f64>| {
         totals.iter().filter_map(move |(key, it)| Some(([("source", *key)], of(&it.progress)?)))
     };
     let help = "Acked rows of the latest snapshot of each table";
     out.gauge("tidegate_capture_snapshot_rows_done", help, rows(|it| Some(it.rows_done as f64)))?;
-    let help = "Estimated rows of those snapshots; absent while a table has no estimate";
+    let help = "Estimated rows of the latest snapshots; absent while a table has no estimate";
     let estimates = rows(|it| it.rows_estimate.map(|rows| rows as f64));
     out.gauge("tidegate_capture_snapshot_rows_estimate", help, estimates)?;
     let help = "Recent rate of the snapshot; absent while no table is read";

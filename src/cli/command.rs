@@ -33,16 +33,18 @@ enum Command {
     /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
     #[command(subcommand)]
     Config(config_command::ConfigCommand),
-    /// Stop a mirror for good once it has caught up, so that its destination can take over
+    /// Stop a mirror for good once it has caught up, with consumer offsets synced and the tails
+    /// compared, so that its destination can take over
     Cutover(cutover::CutoverArgs),
     /// List, show or replay the messages in a source's dead-letter topic
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLetterCommand),
-    /// Mirror a million messages between two built-in brokers, killing the mirror on the way
+    /// Mirror a million messages between two built-in brokers while a producer writes, kill the
+    /// mirror twice, and compare both sides
     Demo(demo::DemoOptions),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
     Failback(failback::FailbackArgs),
-    /// Run an in-memory Iggy broker and print the messages that arrive
+    /// Run an in-memory stand-in for Iggy, and print the messages that arrive
     Loopback(loopback::BrokerArgs),
     /// Print the manual page, or write one page for each subcommand
     Man(manual::ManArgs),

@@ -28,6 +28,8 @@ mod local_source;
 pub mod log;
 pub mod loopback;
 mod manual;
+#[cfg(test)]
+mod manual_tests;
 mod notify;
 mod observer;
 mod outages;

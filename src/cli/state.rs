@@ -47,7 +47,7 @@ use crate::statefile::routed::OFFSETS_KIND;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StateAction {
-    /// Show the saved position of every partition
+    /// Show the saved positions, gap records and repeat records
     Show(ShowArgs),
     /// Reset the positions of a source (its files are renamed), a topic or a partition, so that the
     /// next start treats them as new

@@ -100,16 +100,17 @@ pub(crate) struct Versions {
     /// The Iggy release whose protocol the upstream broker speaks
     #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
     from: ServerVersion,
-    /// The same for the destination
+    /// The Iggy release whose protocol the destination broker speaks
     #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
     to: ServerVersion,
 }
 
 #[derive(Debug, Subcommand)]
 enum DemoCommand {
-    /// Route webhooks to topics by event type, killing the daemon on the way
+    /// Route webhooks of five event types, kill the daemon twice, and print the counts by topic
     Routing(routing::RoutingArgs),
-    /// Crash a primary, cut over, fail back and cut over again, and check every report
+    /// Crash a primary that has a producer and a consumer group, cut over, fail back and cut over
+    /// again, and check every report
     Failover(failover::FailoverArgs),
 }
 

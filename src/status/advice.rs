@@ -351,4 +351,31 @@ mod tests {
         assert!(advice(true, resume).ends_with("resume --config '/etc/a b.toml' shop`"));
         assert!(advice(false, resume).ends_with("needs listen and token in [admin])"));
     }
+
+    #[test]
+    fn the_manual_has_every_reason() {
+        use crate::manual::{check, marker, read, row};
+        use crate::status::reason::SECTIONS;
+
+        let advisor = Advisor { has_admin: true, ..Advisor::default() };
+        let names = ["source", "topic", "partition", "position", "position+1"];
+        let names = Names(names.map(|name| (name, name.to_uppercase())).into());
+        let describe = |(reason, cause): &(Reason, &str)| {
+            let advice = (advisor.expand(reason.advice, ""))
+                .replace(RELOAD, "reload")
+                .replace(RESTART_SOURCE, "restart the source")
+                .replace(" --config <config>", "");
+            let advice = if advice.is_empty() { "none".to_owned() } else { names.fill(&advice) };
+            row(&[&format!("`{}`", reason.code), reason.status.as_str(), cause.trim(), &advice])
+        };
+        check("reasons.md", "reasons", &["reason", "status", "cause", "advice"], |name| {
+            let (_, reasons) = SECTIONS.iter().find(|it| it.0 == name).expect(name);
+            reasons.iter().filter(|it| !it.0.code.is_empty()).map(describe).collect()
+        });
+        let page = read("reasons.md");
+        for (name, _) in SECTIONS {
+            let is_shown = page.lines().any(|line| marker(line, "reasons").contains(name));
+            assert!(is_shown, "add <!-- reasons: {name} --> to reasons.md");
+        }
+    }
 }

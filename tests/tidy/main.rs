@@ -257,20 +257,13 @@ fn every_dependency_has_its_reason() {
 }
 
 #[test]
-fn the_documents_name_every_reason_and_every_metric() {
+fn every_reason_is_in_the_table_of_reasons_or_of_findings() {
     let mut wrong = Vec::new();
     let findings = words(&read(Path::new("docs/reference/postgres-setup.md")));
-    let mut reasons = words(&read(Path::new("docs/reference/reasons.md")));
-    reasons.extend(findings.iter().cloned());
     let mut refusals = 0;
     for file in sources().iter().filter(|file| !file.is_test()) {
-        for code in file.reason_codes() {
-            if !reasons.contains(&code) {
-                wrong.push(format!(
-                    "docs/reference/reasons.md: no reason `{code}` of {}",
-                    file.path
-                ));
-            }
+        for (line, _) in file.find_any(&["reason: \""]) {
+            wrong.push(format!("{}:{line}: define the code in `status::reason`", file.path));
         }
         for code in file.refusal_codes() {
             refusals += 1;
@@ -283,22 +276,6 @@ fn the_documents_name_every_reason_and_every_metric() {
         }
     }
     assert!(refusals > 30, "only {refusals} refusals found: the scan is broken");
-    let metrics = words(&read(Path::new("docs/reference/metrics.md")));
-    let names: Vec<String> = ["group", "metrics", "routed_metrics", "snapshots"]
-        .iter()
-        .map(|name| Source::read(Path::new(&format!("src/admin/{name}.rs"))))
-        .flat_map(|source| {
-            ["tidegate_", "process_", "iggy_connector_"].map(|start| source.literals(start))
-        })
-        .flatten()
-        .collect();
-    assert!(names.len() > 40, "only {names:?} found: the scan is broken");
-    for name in names {
-        let forms = [name.clone(), format!("{name}_total"), format!("{name}_info")];
-        if !forms.iter().any(|form| metrics.contains(form)) {
-            wrong.push(format!("docs/reference/metrics.md: no metric `{name}`"));
-        }
-    }
     assert_none(&wrong);
 }
 
@@ -402,7 +379,7 @@ fn the_scanner_sees_code_and_nothing_else() {
     let targets: Vec<String> = source.imports().iter().map(|(_, path)| path.join("::")).collect();
     assert_eq!(targets, ["batch::X", "batch", "time"]);
     assert_eq!(source.functions(), [(5, "f".to_owned(), 3)]);
-    assert_eq!(source.literals("crate::d"), ["crate::d \\\" {"]);
+    assert_eq!(source.find_any(&["= \""]).len(), 1, "a literal keeps its quotes");
     let escape = Source::new("src/admin/example.rs", "use super::super::shard;\nuse super::x;\n");
     assert_eq!(escape.escapes_through_super(), [1]);
 }

@@ -91,39 +91,6 @@ impl Source {
         found
     }
 
-    /// String literals outside the tests that begin like this.
-    pub fn literals(&self, prefix: &str) -> Vec<String> {
-        let lines: Vec<&str> = self.text.lines().take(self.shipped.lines().count()).collect();
-        let text = lines.join("\n");
-        let opening = format!("\"{prefix}");
-        let starts = text.match_indices(&opening).map(|(at, _)| &text[at + 1..]);
-        let inside = starts.map(|rest| {
-            let mut escaped = false;
-            let inside = rest.chars().take_while(|c| {
-                let ends = *c == '"' && !escaped;
-                escaped = *c == '\\' && !escaped;
-                !ends
-            });
-            inside.collect()
-        });
-        inside.collect()
-    }
-
-    /// Codes in the table of reasons (`NAME = Status "code"`) and in hand-made conditions.
-    pub fn reason_codes(&self) -> Vec<String> {
-        let mut codes = Vec::new();
-        for line in self.text.lines().take(self.shipped.lines().count()) {
-            let statuses =
-                ["Starting", "Running", "Degraded", "Stopping", "Stopped", "Error"].iter();
-            let table = statuses.map(|status| format!("= {status} \""));
-            for opening in table.chain(["reason: \"".to_owned()]) {
-                let code = line.split_once(&opening).and_then(|(_, rest)| rest.split('"').next());
-                codes.extend(code.filter(|code| !code.is_empty()).map(str::to_owned));
-            }
-        }
-        codes
-    }
-
     /// The codes of findings that prevent a capture's start, which become reason codes.
     pub fn refusal_codes(&self) -> Vec<String> {
         const OPENINGS: [&str; 5] =

@@ -142,7 +142,10 @@ pub(crate) struct RelayOptions {
     #[command(flatten)]
     pub link: LinkOptions,
     /// Compare default settings with both peers at each size and distance that has a target, and
-    /// print a Markdown table. It takes minutes; --messages (1,000,000) scales every row
+    /// print a Markdown table with missed targets in bold, which do not change the exit code.
+    /// Progress goes to standard error, and --json has the figures under `rows` and the table under
+    /// `table`. It takes minutes; --runs and --messages (1,000,000) set the length. --up and --down
+    /// add the rows of real servers, --link-congestion applies, and other flags are refused
     #[arg(long, value_name = "ROWS", value_enum, ignore_case = true, num_args = 0..=1,
           default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",

@@ -1,32 +1,20 @@
-//! Generates the manual's tables of keys from `keys.toml`, and fails if a page is stale.
+//! Generates the manual's tables of keys from `keys.toml`.
 //!
 //! A table follows a line such as `<!-- keys: iggy -->`, which names tables of `keys.toml`, or
 //! single keys as `iggy.on_bad_record`. A table's name stands for the keys that are written in it
 //! and that no such line names singly.
-#![allow(clippy::disallowed_methods)] // the test reads and writes the pages
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 
 use regex::{Captures, Regex};
 
 use crate::config::describe::keys::{self, OUTLINES, PLACEHOLDER, TABLES};
+use crate::manual;
 
-const PAGES: [&str; 2] = ["docs/reference/config.md", "docs/reference/transforms.md"];
-const WRITE: &str = "TIDEGATE_TEST_WRITE_MANUAL";
-
-/// The tables and keys that a line names, if it is a marker.
-fn marker(line: &str) -> Option<Vec<&str>> {
-    Some(line.strip_prefix("<!-- keys: ")?.strip_suffix(" -->")?.split(' ').collect())
-}
-
-fn path(page: &str) -> String {
-    format!("{}/{page}", env!("CARGO_MANIFEST_DIR"))
-}
+const PAGES: [&str; 2] = ["config.md", "transforms.md"];
 
 /// One page, with the heading above each table and key that its markers name.
 struct Page<'p> {
-    text: &'p str,
     headings: BTreeMap<&'p str, &'p str>,
 }
 
@@ -37,22 +25,9 @@ impl<'p> Page<'p> {
             if line.starts_with("##") {
                 heading = line.trim_start_matches(['#', ' ']);
             }
-            headings.extend(marker(line).into_iter().flatten().map(|name| (name, heading)));
+            headings.extend(manual::marker(line, "keys").into_iter().map(|name| (name, heading)));
         }
-        Page { text, headings }
-    }
-
-    /// The page with a new table after each marker.
-    fn generate(&self) -> String {
-        let (mut page, mut lines) = (String::new(), self.text.lines().peekable());
-        while let Some(line) = lines.next() {
-            page.extend([line, "\n"]);
-            let Some(names) = marker(line) else { continue };
-            while lines.next_if(|line| line.starts_with('|')).is_some() {}
-            page.push_str("| key | value | default | meaning |\n|---|---|---|---|\n");
-            page.extend(names.into_iter().flat_map(|name| self.rows(name)));
-        }
-        page
+        Page { headings }
     }
 
     /// The rows for one name of a marker. Keys that are described in another table share a row.
@@ -88,7 +63,7 @@ impl<'p> Page<'p> {
         };
         let line: toml::Value = OUTLINES[table].lines[name].1.parse().unwrap();
         let value = self.value(line["is"].as_str().unwrap());
-        format!("| `{name}` | {value} | {default} | {} |\n", key.about.replace('|', r"\|"))
+        manual::row(&[&format!("`{name}`"), &value, &default, &key.about])
     }
 
     /// A type of `keys.toml` in words.
@@ -125,19 +100,11 @@ impl<'p> Page<'p> {
 #[test]
 fn the_manual_has_the_keys_of_keys_toml() {
     let mut pages = String::new();
-    for page in PAGES {
-        let text = fs::read_to_string(path(page)).unwrap();
-        let generated = Page::new(&text).generate();
-        pages.push_str(&generated);
-        if generated != text && std::env::var_os(WRITE).is_some() {
-            fs::write(path(page), generated).unwrap();
-            continue;
-        }
-        assert!(
-            generated == text,
-            "{page} differs from src/config/describe/keys.toml. Make the change in keys.toml, then \
-             run\n    {WRITE}=1 cargo test --lib describe::tests::manual"
-        );
+    for name in PAGES {
+        let text = manual::read(name);
+        let page = Page::new(&text);
+        manual::check(name, "keys", &["key", "value", "default", "meaning"], |it| page.rows(it));
+        pages.push_str(&manual::read(name));
     }
     assert_complete(&pages);
 }

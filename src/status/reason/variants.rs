@@ -1,0 +1,51 @@
+//! Advice for the cases that a reason's own advice does not suit.
+
+use super::*;
+
+variants! {
+    /// This and the next two are for an MQTT source.
+    BROKER_UNREACHABLE = UPSTREAM_UNREACHABLE,
+        "start the broker, and the daemon retries; or correct broker_url, protocol or client_id, \
+         and <reload>";
+    BROKER_LOGIN_REFUSED = LOGIN_REFUSED,
+        "allow the client at the broker, and the daemon retries; or correct username and \
+         password, and <reload>";
+    BROKER_TLS_FAILED = TLS_FAILED,
+        "correct the broker's certificate or the files in tls, and the daemon retries; or correct \
+         broker_url, and <reload>";
+    /// [`STATE_UNREADABLE`] of a routed source.
+    CHECKPOINT_UNREADABLE = STATE_UNREADABLE,
+        "to discard the state, run `tidegate state reset --config <config> --source \
+         <source>`<start>; <after-reset>";
+    /// [`DIVERGED`] of a destination that ends below what it acked.
+    ACKED_LOST = DIVERGED,
+        "the destination partition has lost acked messages; stop any other writer, and copy them \
+         again, from where both sides agree or else from the start of the copy: run `tidegate \
+         state rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
+         --accept-tail auto`<start>";
+    /// [`HISTORY_CHANGED`] after `from` and `to` were swapped. No policy overrides this.
+    REVERSED = HISTORY_CHANGED,
+        "from and to were swapped; for a failback, continue where both sides agree: run `tidegate \
+         state rebuild --config <config> --source <source> --topic <topic> --accept-tail \
+         auto`<start>; or if nothing was ever copied, run `tidegate state reset --config <config> \
+         --source <source> --topic <topic>`<start>; or swap them back and <reload>";
+    /// [`WAITING_UPSTREAM`] for a partition that its topic no longer has.
+    PARTITION_REMOVED = WAITING_UPSTREAM,
+        "partition <partition> was removed upstream, and the destination keeps its copy; to forget \
+         its position, <pause>run `tidegate state reset --config <config> --source <source> \
+         --topic <topic> --partition <partition>`<resume>";
+    /// This and the next three are for a routed mirror, whose state cannot be rebuilt.
+    ROUTED_HISTORY_LOST = HISTORY_LOST,
+        "the upstream topic was purged or lost messages in a crash; to copy all messages of the \
+         partition, set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
+    ROUTED_UPSTREAM_BEHIND = UPSTREAM_BEHIND,
+        "wait if the upstream node lags, or list a current node first in addresses; or if the \
+         topic was purged, copy all topics again: <pause>run `tidegate state reset --config \
+         <config> --source <source>`<resume>";
+    ROUTED_MISSING_UPSTREAM = MISSING_UPSTREAM,
+        "create the upstream topic, then <restart>; or set `on_missing_upstream = \"wait\"` in \
+         [sources.<source>] and <reload>";
+    ROUTED_BAD_RECORD = BAD_RECORD,
+        "remove the message upstream and <restart>; or if only its checksum is wrong, set \
+         `verify_checksums = false` in [sources.<source>] and <reload>";
+}
