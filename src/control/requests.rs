@@ -38,7 +38,7 @@ impl Requests {
         let refusal = if self.reopens.borrow().len() >= MAX_WAITING {
             Refused::Conflict("too many commands are pending".into())
         } else if control.group.as_ref().is_some_and(|group| group.has(key)) {
-            conflict("is shared by a group; see docs/guides/coordination.md")
+            conflict("is shared by a group; see docs/reference/groups.md")
         } else if command.purpose == Reopen::Lock && !source_lock::is_held(dir, key) {
             conflict(&format!("is not locked in this daemon's state_dir, {}", dir.display()))
         } else {

@@ -164,7 +164,7 @@ reasons! {
     /// it.
     SHARED_STATE_MISSING = Error "shared_state_missing",
         "correct etcd and group in [coordination], or restore etcd from a backup; if the state was \
-         exported, remove the source here; if it is lost, see docs/guides/coordination.md";
+         exported, remove the source here; if it is lost, see docs/reference/groups.md";
     /// The source's state is in etcd, and the daemon has [no
     /// `[coordination]`](../guides/coordination.md#leave-the-group).
     STATE_SHARED = Error "state_shared",
