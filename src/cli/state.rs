@@ -373,10 +373,11 @@ pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
     }
     let has_control = files.controlled().next().is_some();
     if !files.is_empty() || has_control {
-        let names: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
+        let mut lines: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
         let (source, count) = (&args.source, files.len());
+        lines.push(next_start(&plan, &files, source).to_owned());
         let question = format!("Forget the positions of {source:?}, {count} file(s)?");
-        ask(args.yes, &question, &names)?;
+        ask(args.yes, &question, &lines)?;
     }
     end_import(args, &plan)?;
     written.map_or(Ok(()), |direction| store::set_direction(dir, &args.source, &direction))?;
@@ -423,7 +424,9 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
     let opaque = files.newest_opaque(source);
     if opaque.iter().any(|(_, it)| it.checkpoint.kind != OFFSETS_KIND) || is_capture == Some(false)
     {
-        return "the next start begins as the first one did; its messages may be sent again";
+        return "the next start begins as the first one did, so messages may be sent again; unread \
+            ones are skipped if initial_offset is \"latest\" or \"now\", and exclude_columns does \
+            not follow earlier renames";
     }
     if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
         return "the next start begins where the replication slot was confirmed, or creates a new \

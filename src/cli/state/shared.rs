@@ -41,7 +41,7 @@ pub(super) fn reset(
     }
     let count = source.view.records_of(&source.key).count();
     let question = format!("Forget the positions of {:?}, {count} key(s) in etcd?", args.source);
-    ask(args.yes, &question, &[])?;
+    ask(args.yes, &question, &[next_start(plan, &source.files(), &args.source).to_owned()])?;
     source.lock("state reset")?;
     if direction.is_some() {
         source.set_header(|header| Some(Header { direction: direction.clone(), ..header }))?;
