@@ -196,7 +196,7 @@ fn max_count_is_exact_over_orderly_restarts() {
     let ids: BTreeSet<u128> = rig.messages().iter().map(|it| it.id).collect();
     assert_eq!((rig.count(), ids.len()), (1500, 1500));
 
-    let (code, said) = rig.run(&["state", "reset", "--source", "load", "--yes"]);
+    let (code, said, _) = rig.run(&["state", "reset", "--source", "load", "--yes"]);
     assert!(code == 0 && said.contains("unread ones are skipped if initial_offset"), "{said}");
     rig.configure("max_count = 5");
     let daemon = rig.start();
