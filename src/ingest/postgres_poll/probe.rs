@@ -12,8 +12,9 @@ use crate::pg_wire::query::{Rows, quote_literal};
 use crate::time::Millis;
 
 const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
-/// The fields of a [`Wal`].
-const WAL: &str = "extract(epoch FROM pg_postmaster_start_time())::int8, \
+/// The fields of a [`Wal`]. Its start is in microseconds, because two servers can start within one
+/// second.
+const WAL: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8, \
      CASE WHEN pg_is_in_recovery() THEN greatest((pg_control_checkpoint()).timeline_id, \
       (pg_control_recovery()).min_recovery_end_timeline) \
       ELSE ('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int END, \
