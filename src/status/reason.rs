@@ -75,14 +75,15 @@ reasons! {
     MESSAGE_TOO_LARGE = Degraded "message_too_large",
         "raise message_bus.max_message_size on the destination, or the limit of its proxy, to at \
          least the size in the detail; the daemon retries";
-    /// The same in a mirror, which can [skip it](../guides/recovery.md#name-the-position).
+    /// The destination closes the connection on one message of a mirror. An operator can [skip that
+    /// message](../guides/recovery.md#name-the-position).
     MIRRORED_TOO_LARGE = Degraded "message_too_large",
         "raise message_bus.max_message_size on the destination, or the limit of its proxy, to at \
          least the size in the detail, and the daemon retries; or skip the message with a gap \
          record: <pause>run `tidegate state rebuild --config <config> --source <source> --topic \
          <topic> --partition <partition> --accept-tail <position+1>`<resume>; or skip all such \
          messages: set `on_bad_record = \"skip\"` in [sources.<source>] and <reload>";
-    /// Only release 0.1.0 reports it.
+    /// The buffers are too small for all partitions. Only release 0.1.0 reports this.
     BUFFERS_SHORT = Running "buffers_short", "raise max_buffered_bytes, or lower shards";
     /// A state file cannot be saved for lack of space.
     DISK_FULL = Degraded "disk_full",
@@ -184,7 +185,8 @@ reasons! {
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "check whether the upstream topic was deleted or its server is still starting; the daemon \
          retries";
-    /// The same for longer than `reset_grace`, on a multi-node upstream.
+    /// A multi-node upstream has lacked the partition, or shown a shorter log than before, for
+    /// longer than `reset_grace`.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
         "wait if the upstream node lags, or list a current node first in addresses; or if the \
          topic was purged or restored, append its messages to the old copy: set \
@@ -232,7 +234,7 @@ reasons! {
     SEND_REFUSED = Degraded "send_refused",
         "check the destination's log for the error in the detail; the daemon retries the send, and \
          skips no message";
-    /// The same, and the code says that the batch is too large.
+    /// The destination refuses sends with an error code that says the batch is too large.
     BATCH_REFUSED = Degraded "send_refused",
         "lower `max_batch_bytes` in [sources.<source>] and <reload>; no message is skipped";
     /// The destination of a balanced copy shows no message, but [too few were
@@ -258,7 +260,8 @@ reasons! {
     OFFSETS_NOT_SYNCED = Running "offsets_not_synced",
         "give the user the grant that the detail names, or correct the other cause that it names; \
          the daemon keeps copying messages, and retries the offsets";
-    /// Retention removed uncopied messages, and the policy is `fail`. Restoring them avoids a gap.
+    /// Upstream's retention deleted messages before they were copied, and the policy is `fail`. If
+    /// you restore them upstream, the copy has no gap.
     OFFSET_EXPIRED = Error "offset_expired",
         "retention removed messages before they were copied; to continue after the gap, set \
          `on_offset_expired = \"earliest_available\"` in [sources.<source>] and <reload>";
@@ -399,7 +402,7 @@ reasons! {
     /// The source cannot commit its position upstream.
     COMMIT_FAILING = Degraded "commit_failing",
         "remove the cause of the error in the detail; the daemon retries";
-    /// The same for a source that cannot repeat a commit.
+    /// The source cannot commit its position upstream, and cannot repeat that commit.
     COMMIT_FAILED = Error "commit_failed",
         "remove the cause of the error in the detail, then <restart>";
 
@@ -442,7 +445,8 @@ reasons! {
     [captures]
     /// The capture checks or creates its publication and slot. If this persists, read `detail`.
     SETTING_UP = Starting "setting_up", "";
-    /// The set-up is retried; `detail` starts with the [code](postgres-setup.md#findings).
+    /// The capture's checks of the database found a problem, and are repeated. `detail` starts with
+    /// the [code of the finding](postgres-setup.md#findings).
     CAPTURE_WAITING = Degraded "capture_waiting",
         "remove the cause that the detail names; the daemon retries";
     /// A capture cannot start until an operator acts.
@@ -453,7 +457,8 @@ reasons! {
     STANDBY_AWAITED = Degraded "standby_awaited",
         "start the standby, or remove its slot from synchronized_standby_slots; the capture then \
          continues";
-    /// The publication has no tables, or does not exist. Backfill the tables that you add.
+    /// The publication has no tables, or does not exist. Changes of a table are not captured until
+    /// you add it, so send its existing rows again.
     PUBLICATION_EMPTY = Degraded "publication_empty",
         "add the tables to the publication; the capture then continues";
     /// With `tables = "*"`, a table that still exists has [left the

@@ -2,8 +2,8 @@
 //!
 //! The source runs the query as a subquery, and orders and limits its rows itself. Two forms would
 //! lose rows there, and are rewritten: `> $offset` becomes `>=`, which keeps the rows that tie with
-//! the last one read, and a final `LIMIT $limit` is removed, like the limit of a subquery that
-//! pages by `$offset`.
+//! the last one read, and a final `LIMIT $limit` is removed. A subquery that selects the next rows
+//! after `$offset` loses its `LIMIT` too.
 
 use crate::config::TableName;
 use crate::config::reader::{Words, short, words};
