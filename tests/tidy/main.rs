@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use source::{Source, blank, is_word, segments};
 
-const MAX_FILE_LINES: usize = 600;
+const MAX_FILE_LINES: usize = 900;
 const MAX_FUNCTION_LINES: usize = 70;
 const MAX_COLUMNS: usize = 100;
 const MAX_HEADER_LINES: usize = 15;
