@@ -5,8 +5,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use zstd::stream::raw::{DParameter, Decoder, Operation};
 
 /// The largest dictionary or window that an archive may ask for.
 const MAX_DECODER_BYTES: u32 = 128 << 20;
@@ -21,9 +20,10 @@ pub(crate) fn decoder<'a>(magic: &[u8], input: impl Read + 'a) -> Option<Box<dyn
     Some(match magic {
         [0x1f, 0x8b, 8, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            let mut frame = FrameDecoder::new();
-            frame.set_max_window_size(MAX_DECODER_BYTES.into());
-            Box::new(Zstd { input, frame, is_in_frame: false })
+            let mut frames = Decoder::new().expect("a decoder without a dictionary");
+            let limit = DParameter::WindowLogMax(MAX_DECODER_BYTES.ilog2());
+            frames.set_parameter(limit).expect("a window that zstd supports");
+            Box::new(Zstd { input, frames, is_in_frame: false })
         }
         [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', ..]
         | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, b'r', ..] => {
@@ -109,40 +109,30 @@ impl Read for Input {
     }
 }
 
-/// All frames of a zstd file. The crate's own reader ends after the first.
+/// All frames of a zstd file. The crate's own reader takes input and gives output in one call, and
+/// so drops the bytes that it has decoded just before an error. This one does them in turns.
 struct Zstd<R> {
     input: BufReader<R>,
-    frame: FrameDecoder,
+    frames: Decoder<'static>,
     is_in_frame: bool,
 }
 
 impl<R: Read> Read for Zstd<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Zstd { input, frame, is_in_frame } = self;
         loop {
-            if !*is_in_frame {
-                if input.fill_buf()?.is_empty() {
-                    return Ok(0);
-                }
-                match frame.reset(&mut *input) {
-                    Ok(()) => *is_in_frame = true,
-                    Err(FrameDecoderError::ReadFrameHeaderError(
-                        ReadFrameHeaderError::SkipFrame { length, .. },
-                    )) => _ = io::copy(&mut input.by_ref().take(length.into()), &mut io::sink())?,
-                    Err(error) => return Err(io::Error::other(error)),
-                }
-            } else if frame.can_collect() > 0 {
-                return frame.read(buffer);
-            } else if frame.is_finished() {
-                *is_in_frame = false;
-                let stored = frame.get_checksum_from_data();
-                if stored.is_some() && stored != frame.get_calculated_checksum() {
-                    return Err(io::ErrorKind::InvalidData.into());
-                }
-            } else {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                frame.decode_blocks(&mut *input, one).map_err(io::Error::other)?;
+            let drained = self.frames.run_on_buffers(&[], buffer)?;
+            self.is_in_frame &= drained.remaining > 0;
+            if drained.bytes_written > 0 || buffer.is_empty() {
+                return Ok(drained.bytes_written);
             }
+            let input = self.input.fill_buf()?;
+            if input.is_empty() {
+                let is_cut = self.is_in_frame;
+                return if is_cut { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(0) };
+            }
+            let fed = self.frames.run_on_buffers(input, &mut [])?;
+            self.input.consume(fed.bytes_read);
+            self.is_in_frame = fed.remaining > 0;
         }
     }
 }
@@ -165,8 +155,7 @@ mod tests {
         flate2::read::GzEncoder::new(text, fast).read_to_end(&mut gzip).unwrap();
         let fast = bzip2::Compression::fast();
         bzip2::read::BzEncoder::new(text, fast).read_to_end(&mut bzip2).unwrap();
-        let fast = ruzstd::encoding::CompressionLevel::Fastest;
-        [gzip, bzip2, ruzstd::encoding::compress_to_vec(text, fast)]
+        [gzip, bzip2, zstd::encode_all(text, 1).unwrap()]
     }
 
     #[test]
@@ -190,5 +179,29 @@ mod tests {
                 assert_eq!(cut.is_whole, Some(false));
             }
         }
+    }
+
+    #[test]
+    fn zstd_skips_metadata_verifies_its_checksum_and_bounds_its_window() {
+        let content = |archive: &[u8]| {
+            let mut stream = stream(archive);
+            (stream.read(0, 100, 0).to_vec(), stream.is_whole)
+        };
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+        encoder.include_checksum(true).unwrap();
+        encoder.write_all(b"line\n").unwrap();
+        let mut frame = encoder.finish().unwrap();
+        let metadata = b"\x50\x2a\x4d\x18\x02\0\0\0ab";
+        let archive = [&metadata[..], &frame, metadata, &frame, metadata].concat();
+        assert_eq!(content(&archive), (b"line\nline\n".to_vec(), Some(true)));
+        assert_eq!(content(&[&frame[..], b"garbage"].concat()), (b"line\n".to_vec(), Some(false)));
+        // Byte 5 is eight times the number of doublings from a window of 1 KiB.
+        frame[5] = 17 * 8;
+        assert_eq!(content(&frame), (b"line\n".to_vec(), Some(true)), "128 MiB");
+        frame[5] += 1;
+        assert_eq!(content(&frame), (Vec::new(), Some(false)), "144 MiB");
+        frame[5] = 0;
+        *frame.last_mut().unwrap() ^= 1;
+        assert_eq!(content(&frame), (b"line\n".to_vec(), Some(false)));
     }
 }
