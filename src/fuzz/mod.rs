@@ -3,6 +3,7 @@
 //! A target panics if an input breaks a promise, and returns whether a parser has accepted it. One
 //! that needs a module's private items has that part in a `fuzz` of the module.
 
+mod gateway;
 pub(crate) mod payloads;
 mod sources;
 mod stored;
@@ -15,7 +16,7 @@ use crate::config::{Config, RoutedPlan, SystemSecrets};
 pub type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
 
 /// Every target.
-pub const TARGETS: [Target; 7] = [
+pub const TARGETS: [Target; 8] = [
     ("plugin_replies", sources::plugin, sources::plugin_seeds),
     ("poller_replies", sources::poller, sources::poller_seeds),
     ("etcd_records", stored::etcd, stored::etcd_seeds),
@@ -23,6 +24,7 @@ pub const TARGETS: [Target; 7] = [
     ("mqtt_packets", sources::mqtt, sources::mqtt_seeds),
     ("dead_letters", stored::letters, stored::letters_seeds),
     ("webhooks", payloads::webhook, payloads::webhook_seeds),
+    ("gateway_blocks", gateway::blocks, gateway::blocks_seeds),
 ];
 
 /// Gives `data` to the target with this name.

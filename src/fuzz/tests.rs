@@ -70,3 +70,8 @@ fn dead_letters() {
 fn webhooks() {
     fuzz("webhooks");
 }
+
+#[test]
+fn gateway_blocks() {
+    fuzz("gateway_blocks");
+}

@@ -1,0 +1,165 @@
+//! Writes the pieces of one block into columns, and leaves out what [`join`](super::join) computes.
+
+use super::columns::{Column, Columns, Instruction, write_difference, write_number, write_sparse};
+use super::record::{
+    ID_AT, MESSAGE_HEADER_LEN, MESSAGE_RESERVED_AT, OFFSET_DELTA_AT, PAYLOAD_LEN_AT,
+    RECORD_CHECKSUM_AT, RECORD_COUNT_AT, RECORD_COUNTERS_AT, RECORD_HEADER_LEN, RECORD_LENGTH_AT,
+    RECORD_TIMES_AT, RecordHeader, TIME_DELTA_AT, field, message_checksum, message_len,
+    record_checksum, u32_at, u64_at,
+};
+use super::scan::Piece;
+
+/// The header of a record with more messages is sent as framing. Its few bytes do not matter beside
+/// so many messages, and its checksum would take another pass over them at both ends.
+const MAX_COMPUTED_COUNT: usize = 128;
+
+/// Consecutive messages that are in the columns, and still need their instruction.
+#[derive(Clone, Copy, Debug, Default)]
+struct MessageRun {
+    count: usize,
+    /// Their length in the original bytes.
+    len: usize,
+    first_offset_delta: u32,
+}
+
+/// The columns of the block that is being packed.
+#[derive(Debug)]
+pub(super) struct Splitter {
+    columns: Columns<Vec<u8>>,
+    previous_id: u128,
+    previous_record: RecordHeader,
+    /// Room for the input of a record's checksum.
+    hashed: Vec<u8>,
+}
+
+impl Splitter {
+    pub(super) fn new() -> Splitter {
+        let columns = Columns::default();
+        Splitter { columns, previous_id: 0, previous_record: [0; _], hashed: Vec::new() }
+    }
+
+    /// Begins the next block.
+    pub(super) fn clear(&mut self) {
+        self.columns.clear();
+        self.previous_id = 0;
+        self.previous_record = [0; _];
+    }
+
+    pub(super) fn columns(&self) -> &Columns<Vec<u8>> {
+        &self.columns
+    }
+
+    pub(super) fn add(&mut self, piece: Piece) {
+        match piece {
+            Piece::Framing(bytes) => self.add_framing(bytes),
+            Piece::Content(bytes) => self.add_content(bytes),
+            Piece::Messages { header, messages } => self.add_messages(header, messages),
+        }
+    }
+
+    fn add_framing(&mut self, bytes: &[u8]) {
+        Instruction::Framing.write(bytes.len(), &mut self.columns[Column::Layout]);
+        write_sparse(&mut self.columns[Column::Framing], bytes);
+    }
+
+    fn add_content(&mut self, bytes: &[u8]) {
+        Instruction::Content.write(bytes.len(), &mut self.columns[Column::Layout]);
+        self.columns[Column::Payloads].extend_from_slice(bytes);
+    }
+
+    fn add_messages(&mut self, header: Option<&RecordHeader>, messages: &[u8]) {
+        let mut run = self.split_run(messages);
+        if let Some(header) = header {
+            if run.count <= MAX_COMPUTED_COUNT && self.is_computable(header, run, messages) {
+                return self.add_record(header, run);
+            }
+            self.add_framing(header);
+        }
+        let mut rest = messages;
+        while !rest.is_empty() {
+            if run.count > 0 {
+                self.add_instruction(Instruction::Messages, run);
+                rest = &rest[run.len..];
+            } else {
+                // This message is damaged. It keeps its checksum, so that its reader notices.
+                let len = message_len(rest).map_or(rest.len(), |len| len.min(rest.len()));
+                self.add_content(&rest[..len]);
+                rest = &rest[len..];
+            }
+            run = self.split_run(rest);
+        }
+    }
+
+    /// Whether the receiver would compute the length, the count and the checksum in `header`.
+    fn is_computable(&mut self, header: &RecordHeader, run: MessageRun, messages: &[u8]) -> bool {
+        run.len == messages.len()
+            && u64_at(header, RECORD_LENGTH_AT) == (RECORD_HEADER_LEN + run.len) as u64
+            && u32_at(header, RECORD_COUNT_AT) as usize == run.count
+            && u64_at(header, RECORD_CHECKSUM_AT)
+                == record_checksum(header, messages, &mut self.hashed)
+    }
+
+    fn add_record(&mut self, header: &RecordHeader, run: MessageRun) {
+        self.add_instruction(Instruction::Record, run);
+        let mut write_field = |column, at| {
+            let previous = u64_at(&self.previous_record, at);
+            write_difference(&mut self.columns[column], previous, u64_at(header, at));
+        };
+        RECORD_COUNTERS_AT.into_iter().for_each(|at| write_field(Column::Layout, at));
+        RECORD_TIMES_AT.into_iter().for_each(|at| write_field(Column::RecordTimes, at));
+        self.previous_record = *header;
+    }
+
+    fn add_instruction(&mut self, instruction: Instruction, run: MessageRun) {
+        let layout = &mut self.columns[Column::Layout];
+        instruction.write(run.count, layout);
+        write_number(layout, run.first_offset_delta.into());
+    }
+
+    /// Writes messages from the start of `bytes` into the columns, for as long as they are whole
+    /// and intact and their offsets count up.
+    fn split_run(&mut self, bytes: &[u8]) -> MessageRun {
+        let Some(first) = bytes.first_chunk::<MESSAGE_HEADER_LEN>() else {
+            return MessageRun::default();
+        };
+        let first_offset_delta = u32_at(first, OFFSET_DELTA_AT);
+        let mut count = 0;
+        let mut previous_time = 0;
+        let mut rest = bytes;
+        while let Some(message) = message_len(rest).and_then(|len| rest.get(..len))
+            && let Some((header, data)) = message.split_first_chunk::<MESSAGE_HEADER_LEN>()
+            && u32_at(header, OFFSET_DELTA_AT) == first_offset_delta.wrapping_add(count)
+            && u64_at(header, MESSAGE_RESERVED_AT) == 0
+            && u64_at(header, 0) == message_checksum(message)
+        {
+            let (payload, user_headers) = data.split_at(u32_at(header, PAYLOAD_LEN_AT) as usize);
+            let time = u64::from(u32_at(header, TIME_DELTA_AT));
+            self.add_id(u128::from_le_bytes(field(header, ID_AT)));
+            let columns = &mut self.columns;
+            write_difference(&mut columns[Column::MessageTimes], previous_time, time);
+            write_number(&mut columns[Column::PayloadLengths], payload.len() as u64);
+            write_number(&mut columns[Column::UserHeaderLengths], user_headers.len() as u64);
+            columns[Column::Payloads].extend_from_slice(payload);
+            if !user_headers.is_empty() {
+                columns[Column::UserHeaders].extend_from_slice(user_headers);
+            }
+            previous_time = time;
+            count += 1;
+            rest = &rest[message.len()..];
+        }
+        MessageRun { count: count as usize, len: bytes.len() - rest.len(), first_offset_delta }
+    }
+
+    #[inline(always)]
+    fn add_id(&mut self, id: u128) {
+        let difference = id.wrapping_sub(self.previous_id).cast_signed();
+        let zigzag = (difference << 1 ^ difference >> 127).cast_unsigned();
+        let unused = zigzag.leading_zeros() as usize / 8;
+        // Copying a fixed length and taking some back is faster than copying a varying length.
+        let ids = &mut self.columns[Column::Ids];
+        ids.extend_from_slice(&zigzag.to_le_bytes());
+        ids.truncate(ids.len() - unused);
+        self.columns[Column::IdLengths].push((size_of::<u128>() - unused) as u8);
+        self.previous_id = id;
+    }
+}

@@ -1,0 +1,74 @@
+//! Turns blocks back into the bytes of the connection, and verifies them.
+
+use std::cell::RefCell;
+
+use twox_hash::XxHash3_64;
+
+use super::block::{BLOCK_HEADER_LEN, BlockHeader, Encoding, UnpackError};
+use super::columns::Decompressor;
+use super::join::join;
+
+thread_local! {
+    /// All unpackers of a thread share these buffers, since each finishes a block in one call.
+    static WORKSPACE: RefCell<(Decompressor, Vec<u8>)> = RefCell::default();
+}
+
+/// The receiving end of one direction of a connection. It needs no state, because no block refers
+/// to another.
+#[derive(Debug)]
+pub(crate) struct Unpacker;
+
+impl Unpacker {
+    pub(crate) fn new() -> Unpacker {
+        Unpacker
+    }
+
+    /// Appends the original bytes of the block with this header and body to `out`. After an error,
+    /// `out` is as it was, so no damaged byte can be passed on.
+    pub(crate) fn unpack(
+        &mut self,
+        header: &BlockHeader,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), UnpackError> {
+        let start = out.len();
+        let result = decode(header, body, out).and_then(|()| {
+            let is_intact = XxHash3_64::oneshot(&out[start..]) == header.hash;
+            if is_intact { Ok(()) } else { Err(UnpackError::Hash) }
+        });
+        if result.is_err() {
+            out.truncate(start);
+        }
+        result
+    }
+
+    /// Unpacks the block at the start of `bytes`, and returns its length with the header. That is
+    /// `None` while the block is incomplete.
+    pub(crate) fn unpack_next(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Option<usize>, UnpackError> {
+        let Some(header) = BlockHeader::parse(bytes)? else { return Ok(None) };
+        let len = BLOCK_HEADER_LEN + header.packed_len();
+        let Some(body) = bytes.get(BLOCK_HEADER_LEN..len) else { return Ok(None) };
+        self.unpack(&header, body, out).map(|()| Some(len))
+    }
+}
+
+fn decode(header: &BlockHeader, body: &[u8], out: &mut Vec<u8>) -> Result<(), UnpackError> {
+    let original = header.original_len();
+    if body.len() != header.packed_len() {
+        return Err(UnpackError::PackedLength { packed: body.len(), original });
+    }
+    if header.encoding == Encoding::Plain {
+        out.extend_from_slice(body);
+        return Ok(());
+    }
+    WORKSPACE.with_borrow_mut(|(decompressor, hashed)| {
+        let columns = decompressor.read(body, original)?;
+        let start = out.len();
+        out.resize(start + original, 0);
+        join(columns, &mut out[start..], hashed)
+    })
+}
