@@ -7,6 +7,8 @@ pub(crate) mod client;
 mod destination;
 mod drain;
 pub(crate) mod error;
+#[allow(dead_code, reason = "its users follow")]
+pub(crate) mod events;
 mod figures;
 mod file;
 mod flags;
