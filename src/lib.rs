@@ -17,6 +17,7 @@
 //! * [`statefile`]: positions on disk
 //! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
 //! * [`control`] and [`admin`]: the control thread and the HTTP interface
+//! * [`admin_client`]: the requests of the control thread and the commands to a cluster
 //! * [`coordination`]: which daemon of a group runs what
 //! * [`workers`]: the threads that do I/O for webhooks and files
 //! * [`config`]: TOML to a validated plan; [`cli`], [`mod@bench`] and [`demo`]: the subcommands
@@ -27,6 +28,7 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]
 
 pub mod admin;
+mod admin_client;
 pub mod batch;
 mod bench;
 pub mod cli;

@@ -28,8 +28,8 @@ use std::io;
 use std::sync::Arc;
 
 use self::selection::Selected;
-pub(super) use self::survey::answer_of;
 use self::survey::{SavedPositions, Survey};
+use super::clusters::Clusters;
 use super::report::{Class, Finding};
 pub use crate::compat::paths::cli_check_online::*;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan, SourcePlan};
@@ -142,7 +142,10 @@ async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected
     for mirror in &config.mirrors {
         selected.push(if has_patterns(config, mirror) {
             let resolver = Resolver::new(ResolverThread::for_clusters(&config.access)?)?;
-            Selected::ask(config, mirror, resolver).await
+            let clusters = Clusters::new(mirror, &resolver);
+            let selected = Selected::ask(config, mirror, &clusters).await;
+            clusters.close().await;
+            selected
         } else {
             Selected::listed(mirror)
         });

@@ -29,11 +29,12 @@ use self::offsets::Offsets;
 use self::summary::{Missing, Obstacle, Summary, few};
 use self::survey::Survey;
 use self::topics::Subject;
-use super::clusters::ReadError;
+use super::clusters::Connections;
 use super::last_seen::LastSeen;
 use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
 use super::{Exit, readiness, report};
+use crate::admin_client::AdminError;
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
 use crate::control::offsets::Rules;
 use crate::control::readiness::Names;
@@ -119,7 +120,9 @@ fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
     summary.warnings.extend(warning);
     summary.topics.clone_from(&args.topic);
     let topics = BTreeSet::new();
-    let mut cutover = Cutover { args, config: &config, source, names, mirror, topics, summary };
+    let connections = Connections::new(&config, source).map_err(peer)?;
+    let mut cutover =
+        Cutover { args, config: &config, source, names, mirror, connections, topics, summary };
     let failure = cutover.perform().err();
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
@@ -139,6 +142,7 @@ struct Cutover<'a> {
     /// Of the whole source, of which `config` may have only some topics.
     names: Names,
     mirror: Box<dyn Mirror + 'a>,
+    connections: Connections,
     /// Every topic that the state files or a survey have shown.
     topics: BTreeSet<TopicPlan>,
     summary: Summary,
@@ -185,7 +189,7 @@ impl Cutover<'_> {
         self.check(first)?;
         if !self.summary.is_refused() {
             // The marks can be removed only if the destination answers.
-            destination::count_marked(self.config, &self.plan()).map_err(peer)?;
+            self.count_marked().map_err(peer)?;
             let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
             self.mirror.stop_for_good(failback.as_ref())?;
             self.summary.is_cut_over = true;
@@ -195,7 +199,7 @@ impl Cutover<'_> {
 
     fn finish(&mut self) -> Result<(), Failure> {
         let marked = match self.args.dry_run {
-            true => destination::count_marked(self.config, &self.plan()),
+            true => self.count_marked(),
             false => {
                 // The daemon finds the marker at this command, and no longer adds marks.
                 self.mirror.pause()?;
@@ -203,11 +207,18 @@ impl Cutover<'_> {
                 if self.args.topic.is_empty() && !self.mirror.held_topics()?.is_empty() {
                     self.mirror.hold_topics(&Default::default())?;
                 }
-                destination::remove_marks(self.config, &self.plan())
+                let topics = &self.topics;
+                self.connections
+                    .run(async |both| destination::remove_marks(&both.down, topics).await)
             }
         };
         self.summary.marked = Some(marked.map_err(peer)?);
         Ok(())
+    }
+
+    fn count_marked(&mut self) -> Result<usize, AdminError> {
+        let topics = &self.topics;
+        self.connections.run(async |both| destination::count_marked(&both.down, topics).await)
     }
 
     /// Records the stops, also of partitions that are not behind.
@@ -235,7 +246,8 @@ impl Cutover<'_> {
     /// Records what is missing. `None` if upstream cannot be read.
     fn survey(&mut self) -> Result<Option<Survey>, Failure> {
         let ((_, saved), now) = (self.read_state()?, wall());
-        match Survey::read(self.config, self.source, &saved) {
+        let (config, source) = (self.config, self.source);
+        match self.connections.run(async |both| Survey::read(config, source, both, &saved).await) {
             Ok(survey) => {
                 self.topics.extend(survey.topics.iter().cloned());
                 self.summary.missing = Missing::of_survey(&survey);
@@ -258,8 +270,9 @@ impl Cutover<'_> {
         let (started, mut reported) = (Instant::now(), Duration::ZERO);
         loop {
             std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
-                Some(rest) => rest.min(SURVEY_INTERVAL),
-                None => SURVEY_INTERVAL,
+                // A survey that began shortly before the period ends would delay the decisive one.
+                Some(rest) if rest < 2 * SURVEY_INTERVAL => rest,
+                _ => SURVEY_INTERVAL,
             });
             let elapsed = started.elapsed();
             let Some(now) = self.survey()? else { return Ok(None) };
@@ -322,10 +335,11 @@ impl Cutover<'_> {
     fn check(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
         let ((files, saved), plan) = (self.read_state()?, self.plan());
         let scope = Scope { start: Start::Tail(TAIL_MESSAGES), share: 1.0 };
-        let tails = match first {
-            Some(_) => verify::compare(self.config, &plan, saved.clone(), scope),
-            None => destination::compare_last(self.config, &plan, &saved),
-        };
+        let config = self.config;
+        let tails = self.connections.run(async |both| match first {
+            Some(_) => verify::compare(config, &plan, both, saved.clone(), scope).await,
+            None => destination::compare_last(&both.down, &plan, &saved).await,
+        });
         if tails.exit() != Exit::Ok {
             let why = "the tails differ or cannot be compared".to_owned();
             self.summary.obstacles.insert(Obstacle::Tails, (tails.exit(), why));
@@ -341,12 +355,10 @@ impl Cutover<'_> {
             let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
             let rules =
                 Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
-            let (readiness, offsets) = readiness::examine(
-                self.config,
-                (self.source, &self.names),
-                (&plan.topics, entries),
-                rules,
-            );
+            let source = (self.source, &self.names);
+            let (readiness, offsets) = self.connections.run(async |both| {
+                readiness::examine(config, both, source, (&plan.topics, entries), rules).await
+            });
             (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
         }
         match self.survey()? {
@@ -390,6 +402,6 @@ impl Cutover<'_> {
     }
 }
 
-fn peer(error: ReadError) -> Failure {
+fn peer(error: AdminError) -> Failure {
     (Exit::Peer, error.to_string())
 }

@@ -17,10 +17,11 @@ use serde_json::{Map, Value, json};
 
 use self::progress::Progress;
 use self::reader::{Reader, read_from};
-use super::clusters::{Cluster, ReadError, with_cluster};
+use super::clusters::with_cluster;
 use super::remote::printable_json;
 use super::saved_state::Failure;
 use super::{Exit, report, route_mapping};
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, DeliveryPlan};
 use crate::fanout::dead_letter::Letter;
@@ -140,12 +141,12 @@ impl DeadLetterCommand {
     /// A configured topic may not exist yet, but one that `is_named` by `--topic` must.
     async fn ask(
         &self,
-        cluster: &mut Cluster,
+        cluster: &AdminClient,
         target: &Target,
         is_named: bool,
     ) -> Result<Output, Failure> {
         let topic = &target.topic;
-        if is_named && cluster.describe(topic).await.map_err(peer)?.is_none() {
+        if is_named && cluster.topic(topic).await.map_err(peer)?.is_none() {
             return Err((Exit::Usage, format!("topic {topic} does not exist; correct --topic")));
         }
         match self {
@@ -156,7 +157,7 @@ impl DeadLetterCommand {
     }
 }
 
-fn peer(error: ReadError) -> Failure {
+fn peer(error: AdminError) -> Failure {
     (Exit::Peer, error.to_string())
 }
 
@@ -238,7 +239,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-async fn list(cluster: &mut Cluster, target: &Target, args: &ListArgs) -> Result<Output, Failure> {
+async fn list(cluster: &AdminClient, target: &Target, args: &ListArgs) -> Result<Output, Failure> {
     let mut progress = Progress::read(target)?;
     let mut reader = Reader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
     let (mut letters, mut count, nothing) = (Vec::new(), 0_u64, Progress::default());
@@ -270,16 +271,16 @@ async fn list(cluster: &mut Cluster, target: &Target, args: &ListArgs) -> Result
     Ok(Output { text, json, exit: Exit::Ok })
 }
 
-async fn show(cluster: &mut Cluster, target: &Target, args: &ShowArgs) -> Result<Output, Failure> {
+async fn show(cluster: &AdminClient, target: &Target, args: &ShowArgs) -> Result<Output, Failure> {
     let (topic, ShowArgs { partition, offset, .. }) = (&target.topic, args);
     let missing = || {
         let place = format!("offset {offset} of {topic} partition {partition}");
         (Exit::Findings, format!("there is no letter at {place}; see `tidegate dead-letters list`"))
     };
-    let info = cluster.describe(topic).await.map_err(peer)?;
+    let info = cluster.topic(topic).await.map_err(peer)?;
     let info = info.filter(|it| *partition < it.partitions_count).ok_or_else(missing)?;
-    cluster.go_to(topic, *partition, info.created_at).await.map_err(peer)?;
-    let records = read_from(cluster, topic, *partition, (*offset, 1)).await.map_err(peer)?;
+    let log = cluster.partition(topic, *partition, &info).await.map_err(peer)?;
+    let records = read_from(&log, *offset, 1).await.map_err(peer)?;
     let message = records.iter().flat_map(|it| it.messages()).find(|it| it.offset == *offset);
     let message = message.ok_or_else(missing)?;
     let mut json = summary(*partition, &message);

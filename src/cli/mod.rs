@@ -8,7 +8,6 @@
 #[cfg(test)]
 mod advice_tests;
 pub mod announce;
-mod authority;
 pub mod check;
 mod check_group;
 mod check_listeners;
@@ -37,7 +36,6 @@ mod outcome_log;
 mod panics;
 mod plan;
 mod plugin;
-mod read_ahead;
 mod readiness;
 mod remote;
 pub mod report;

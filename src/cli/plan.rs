@@ -10,13 +10,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::check_online::outlook::{self, Action, Outlook, TopicOutlook};
+use super::clusters::Connections;
 use super::saved_state::{Failure, SavedState};
 use super::statedir::{self, StateDirError};
 use super::{Exit, readiness, report};
 use crate::batch::TopicName;
 use crate::config::{Config, Partitions};
 use crate::control::offsets::Rules;
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 use crate::status::advice::is_unprintable;
@@ -103,17 +103,21 @@ fn ask(
     let saved = SavedState::with_local(config, files);
     chosen.iter().try_for_each(|it| saved.require(&it.key))?;
     let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
-    let built = Runtimes::new(IoDriver::Epoll).build();
-    let (mut runtime, _) = built.map_err(|it| (Exit::Findings, format!("cannot start: {it}")))?;
     let each = chosen.into_iter().map(|source| {
-        let outlook = runtime.block_on(outlook::ask(config, source, &files, running))?;
-        let readiness = (source.partitions == Partitions::Preserve).then(|| {
+        let connections = Connections::new(config, source);
+        let mut connections = connections.map_err(|error| (Exit::Findings, error.to_string()))?;
+        connections.run(async |clusters| {
+            let outlook = outlook::ask(config, clusters, source, &files, running).await?;
+            if source.partitions != Partitions::Preserve {
+                return Ok((outlook, None));
+            }
             let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
             let topics = (&outlook.selected.plan.topics[..], entries.iter());
             let source = (&**source, &readiness::names(config, source));
-            readiness::examine(config, source, topics, Rules { is_dry: true, ..Rules::default() }).0
-        });
-        Ok((outlook, readiness))
+            let rules = Rules { is_dry: true, ..Rules::default() };
+            let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
+            Ok((outlook, Some(readiness)))
+        })
     });
     each.collect()
 }

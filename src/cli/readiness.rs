@@ -1,11 +1,12 @@
 //! The readiness report of one mirror, for commands. It syncs what the rules allow, and reports the
 //! rest.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use super::clusters::{Clusters, with_clusters};
+use super::clusters::Clusters;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::offsets::{Copies, Report, Rules, sync_once};
+use crate::control::offsets::{Copies, Report, Rules, SyncScope, sync_once};
 use crate::control::readiness::{Check, Mode, Names};
 use crate::statefile::FeedState;
 use crate::status::readiness::Readiness;
@@ -18,8 +19,9 @@ pub(super) fn names(config: &Config, source: &MirrorPlan) -> Names {
 ///
 /// `names` are those of the whole mirror, `topics` are those whose clients move, and `entries`
 /// their saved positions. The standalone consumers of the configuration are added to `rules`.
-pub(super) fn examine<'a>(
+pub(super) async fn examine<'a>(
     config: &Config,
+    Clusters { up, down }: &Clusters,
     (source, names): (&MirrorPlan, &Names),
     (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
     rules: Rules,
@@ -41,13 +43,9 @@ pub(super) fn examine<'a>(
         mode,
     };
     let rules = rules.with_standalone(&options.standalone_consumers);
-    let both = with_clusters(config, source, async |Clusters { up, down }: &mut Clusters| {
-        let offsets = sync_once(&mut up.link, &mut down.link, &copies, rules).await;
-        Ok((offsets, check.run(&mut up.link, &mut down.link).await.0))
-    });
-    let (offsets, rest) = both.unwrap_or_else(|error| {
-        (Report { problems: vec![error.to_string()], ..Report::default() }, Readiness::default())
-    });
+    let copies = &RefCell::new(copies);
+    let scope = SyncScope { upstream: up, destination: down, copies, is_cancelled: &|| false };
+    let (offsets, (rest, _)) = monoio::join!(sync_once(&scope, &rules), check.run(up, down));
     let mut readiness = offsets.readiness();
     readiness.extend(rest);
     (readiness, offsets)

@@ -3,18 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::check_online::answer_of;
+use super::clusters::Clusters;
 use super::saved_state::SavedState;
+use crate::admin_client::{AdminError, ClusterAdmin, or_refusal, try_side_by_side};
 use crate::batch::SourceKey;
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 pub(crate) use crate::control::discovery::Refusal;
-use crate::control::discovery::{Destinations, Discovery, LIST_REPLY_LIMIT};
+use crate::control::discovery::{Destinations, Discovery};
 use crate::control::provision::mark::{self, Origin};
-use crate::iggy_wire::Reply;
-use crate::iggy_wire::management::{Answer, Call};
-use crate::shard::driver::link::Link;
-use crate::shard::pipeline::conns::look_up;
 use crate::statefile::StateFiles;
 use crate::statefile::held_topics::HeldTopics;
 use crate::statefile::inspect::newest_feeds;
@@ -35,12 +32,11 @@ pub(crate) struct Topics {
 }
 
 /// Lists upstream once, unless the source has no patterns. Fails if a list is missing.
-pub(crate) async fn discover(
+pub(super) async fn discover(
     config: &Config,
     plan: &MirrorPlan,
-    upstream: &mut Link,
-    destination: &mut Link,
-) -> Result<Topics, String> {
+    clusters: &Clusters,
+) -> Result<Topics, AdminError> {
     let (refused, deleted, copies) = Default::default();
     let mut topics = Topics { plan: plan.clone(), refused, deleted, copies };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
@@ -49,29 +45,31 @@ pub(crate) async fn discover(
         return Ok(topics);
     };
     let now = Now::default();
-    while let Some(request) = discovery.poll_request(now) {
-        discovery.handle_answer(now, upstream.ask_within(&request, LIST_REPLY_LIMIT).await);
-        if discovery.poll_changes(now, &mut destinations).is_some() {
-            break;
-        }
+    if let Some(listing) = discovery.poll_listing(now) {
+        discovery.handle_listed(now, listing.refresh(&clusters.up).await);
+        discovery.poll_changes(now, &mut destinations);
     }
     let failure = discovery.failure().map(|it| &it.detail);
     if let Some(why) = failure.or(discovery.problems().first().map(|(_, why)| why)) {
-        return Err(format!("cluster {}: {why}", plan.from.key));
+        return Err(AdminError::unavailable(&plan.from.key, why));
     }
     let own = files.usable().filter(|file| file.source == plan.key).flat_map(|file| &file.feeds);
     let begun: BTreeSet<_> = own.map(|entry| (&entry.upstream, &entry.downstream)).collect();
-    for (topic, exists) in discovery.topics() {
-        if exists && !begun.contains(&(&topic.upstream, &topic.downstream)) {
-            let origin = returning(topic, true, upstream, destination).await;
-            let unknown = |why| format!("whether {} is a copy is unknown: {why}", topic.upstream);
-            if let Some(origin) = origin.map_err(unknown)? {
-                topics.copies.push((topic.clone(), origin));
-                continue;
-            }
+    let origins = try_side_by_side(discovery.topics(), async |(topic, exists)| {
+        if !exists || begun.contains(&(&topic.upstream, &topic.downstream)) {
+            return Ok(None);
         }
-        let list = if exists { &mut topics.plan.topics } else { &mut topics.deleted };
-        list.push(topic.clone());
+        returning(topic, true, clusters).await.map_err(|AdminError { cluster, cause }| {
+            let why = format!("whether {} is a copy is unknown: {cause}", topic.upstream);
+            AdminError::unavailable(&cluster, why)
+        })
+    });
+    for ((topic, exists), origin) in discovery.topics().zip(origins.await?) {
+        match origin {
+            Some(origin) => topics.copies.push((topic.clone(), origin)),
+            None if exists => topics.plan.topics.push(topic.clone()),
+            None => topics.deleted.push(topic.clone()),
+        }
     }
     topics.refused = discovery.refused().to_vec();
     Ok(topics)
@@ -124,12 +122,9 @@ fn resume(
 pub(super) async fn returning(
     topic: &TopicPlan,
     is_discovered: bool,
-    up: &mut Link,
-    down: &mut Link,
-) -> Result<Option<Origin>, String> {
-    let call =
-        Call::Groups { stream: topic.upstream.stream.clone(), topic: topic.upstream.topic.clone() };
-    let Ok(Answer::Groups(groups)) = answer_of(up.call(&call).await)? else { return Ok(None) };
+    Clusters { up, down }: &Clusters,
+) -> Result<Option<Origin>, AdminError> {
+    let Ok(groups) = or_refusal(up.groups(&topic.upstream).await)? else { return Ok(None) };
     for origin in mark::origins(groups.iter().map(|it| &*it.name)) {
         let name = match origin.name() {
             _ if origin.has_name(&topic.downstream) => topic.downstream.clone(),
@@ -137,7 +132,7 @@ pub(super) async fn returning(
             Some(name) => name,
             None => return Ok(Some(origin)),
         };
-        if let Ok(Reply::Topic(Some(info))) = answer_of(down.ask(&look_up(&name)).await)?
+        if let Ok(Some(info)) = or_refusal(down.topic(&name).await)?
             && origin.is(&name, info.created_at)
         {
             return Ok(Some(origin));

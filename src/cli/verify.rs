@@ -1,6 +1,6 @@
 //! `tidegate verify`: compares the topics of mirrors with their copies, up to the saved positions.
 //!
-//! `compare` decides for one partition, [`read`] performs its polls, and [`outcome`] reports. The
+//! `compare` reads one partition, [`read`] runs many side by side, and [`outcome`] reports. The
 //! state files are read without the lock. A running daemon saves a new offset map before it sends
 //! under it, so a difference counts only if the map is still the same afterwards.
 
@@ -21,9 +21,10 @@ use self::compare::Tally;
 use self::outcome::{Outcome, Verified};
 use self::read::{Job, Reader};
 pub(super) use self::read::{Saved, Scope, Start};
-use super::clusters::{ReadError, in_parallel, with_clusters};
+use super::clusters::{Clusters, Connections};
 use super::saved_state::{Failure, SavedState};
 use super::{Exit, report, topics};
+use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan, value};
 use crate::shard::driver::clock::wall;
@@ -122,7 +123,12 @@ fn verify_all(config: &Config, args: &VerifyArgs) -> Result<Vec<Verified>, Strin
     let scope = Scope { start, share: args.sample.unwrap_or(1.0) };
     let bar = progress_bar(args.json);
     let topic = args.topic.as_deref();
-    let each = |source| verify_source(&Reader { config, source, scope, bar: &bar }, topic);
+    let each = |source: &MirrorPlan| match Connections::new(config, source) {
+        Ok(mut connections) => connections.run(async |clusters| {
+            verify_source(&Reader { config, source, clusters, scope, bar: &bar }, topic).await
+        }),
+        Err(error) => Some(Verified::refused(&source.key, Exit::Peer, error.to_string())),
+    };
     let mut verified: Vec<Verified> = mirrors.into_iter().filter_map(each).collect();
     bar.finish_and_clear();
     if let Some(topic) = topic.filter(|_| verified.is_empty()) {
@@ -177,8 +183,8 @@ pub(super) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Save
 }
 
 /// `None` if the source does not have the wanted topic.
-fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> {
-    let Reader { config, source, .. } = *reader;
+async fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> {
+    let Reader { config, source, clusters, .. } = *reader;
     let (files, saved) = match read_state(config, &source.key) {
         Ok(state) => state,
         Err((exit, why)) => return Some(Verified::refused(&source.key, exit, why)),
@@ -186,7 +192,7 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
     let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
-    match discover(config, source) {
+    match topics::discover(config, source, clusters).await {
         Ok(found) => {
             all.extend(found.plan.topics);
             for (topic, _) in &found.copies {
@@ -200,11 +206,15 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
             let refused: Vec<_> =
                 found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
             problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
-            let counts = in_parallel(config, source, &refused, async |clusters, it| {
-                Ok(clusters.up.describe(&it.upstream).await?.map_or(0, |it| it.messages_count))
+            let counts = try_side_by_side(&refused, async |refusal| {
+                Ok(clusters
+                    .up
+                    .topic(&refusal.upstream)
+                    .await?
+                    .map_or(0, |info| info.messages_count))
             });
-            match counts.into_iter().sum::<Result<u64, ReadError>>() {
-                Ok(sum) => refused_messages = sum,
+            match counts.await {
+                Ok(counts) => refused_messages = counts.into_iter().sum(),
                 Err(why) => problems.push((Exit::Peer, why.to_string())),
             }
         }
@@ -221,17 +231,8 @@ fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> 
             format!("no position is saved in {dir}, so nothing can be compared"),
         ));
     }
-    let outcomes = compare_topics(reader, &topics, saved);
+    let outcomes = compare_topics(reader, &topics, saved).await;
     Some(Verified { source: source.key.clone(), outcomes, problems, refused_messages })
-}
-
-/// The topics that the source selects upstream now.
-pub(super) fn discover(config: &Config, source: &MirrorPlan) -> Result<topics::Topics, ReadError> {
-    with_clusters(config, source, async |clusters| {
-        topics::discover(config, source, &mut clusters.up.link, &mut clusters.down.link)
-            .await
-            .map_err(ReadError::Unreachable)
-    })
 }
 
 pub(super) fn refusal_text(refusal: &topics::Refusal) -> String {
@@ -239,20 +240,25 @@ pub(super) fn refusal_text(refusal: &topics::Refusal) -> String {
 }
 
 /// Compares a part of every partition of the source's listed topics, without a progress bar.
-pub(super) fn compare(
+pub(super) async fn compare(
     config: &Config,
     source: &MirrorPlan,
+    clusters: &Clusters,
     saved: Saved,
     scope: Scope,
 ) -> Verified {
-    let reader = Reader { config, source, scope, bar: &ProgressBar::hidden() };
-    let outcomes = compare_topics(&reader, &source.topics, saved);
+    let reader = Reader { config, source, clusters, scope, bar: &ProgressBar::hidden() };
+    let outcomes = compare_topics(&reader, &source.topics, saved).await;
     Verified { source: source.key.clone(), outcomes, problems: Vec::new(), refused_messages: 0 }
 }
 
-fn compare_topics(reader: &Reader<'_>, topics: &[TopicPlan], mut saved: Saved) -> Vec<Outcome> {
+async fn compare_topics(
+    reader: &Reader<'_>,
+    topics: &[TopicPlan],
+    mut saved: Saved,
+) -> Vec<Outcome> {
     let jobs: Vec<Job<'_>> = topics.iter().flat_map(|topic| Job::all(topic, &saved)).collect();
-    let mut outcomes = reader.run(&jobs);
+    let mut outcomes = reader.run(&jobs).await;
     for _ in 1..ROUNDS {
         let is_wrong = |it: &Outcome| matches!(it.verdict.exit(), Exit::Findings | Exit::State);
         let has_wrong = outcomes.iter().any(is_wrong);
@@ -271,7 +277,7 @@ fn compare_topics(reader: &Reader<'_>, topics: &[TopicPlan], mut saved: Saved) -
         if jobs.is_empty() {
             break;
         }
-        outcomes.extend(reader.run(&jobs));
+        outcomes.extend(reader.run(&jobs).await);
         saved = newer;
     }
     outcomes.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));

@@ -4,26 +4,31 @@
 //! source has no feeds and its old files are unchanged.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{self, Either};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
 use super::backlog::{self, Backlogs};
+use super::discovery::Listed;
 use super::group::partitions::{Change, Partition, Partitions};
 use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
 use super::readiness::{self, task::ReadinessWatch};
 use super::{Control, FeedHome, control_file, held_topics};
+use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
-use crate::control::provision::{
-    NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side, reply_limit,
-};
+use crate::control::provision::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
 use crate::control::saved::SavedSource;
 use crate::coordination::{Record, Unit};
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
@@ -34,8 +39,10 @@ use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::statefile::{SourceState, format};
-use crate::time::{Millis, Now, UnixMicros};
+use crate::time::{Now, UnixMicros};
 
+/// The most requests in flight that measure the lag. Each may fetch a message.
+const PROBES_AT_ONCE: usize = 8;
 const LOGOUT_GRACE: Duration = Duration::from_secs(2);
 /// How long a task of an ending source waits for a reply. A reload waits for these tasks, and keeps
 /// its other sources stopped meanwhile.
@@ -421,49 +428,132 @@ pub(crate) async fn run(
     source.machine.replace(Some(machine));
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
     monoio::spawn(readiness::task::run(control.clone(), source.clone()));
-    let mut upstream = Link::new(source.plan.from.clone(), control.resolver.clone());
-    let mut downstream = Link::new(source.plan.to.clone(), control.resolver.clone());
-    while !source.ending.is_set() {
-        let measure = backlog::measure(&source.backlogs, &mut upstream, control.clock.now().mono);
-        // A step after the end could add a feed to a shard that has removed the source.
-        let Some(has_more) = source.ending.unless(REPLY_GRACE, measure).await else { break };
-        if has_more {
-            source.poke();
-        }
-        source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
-        match step(&control, &source, saved.generation) {
-            NextCall::Ask { side, call } => {
-                let link = if side == Side::Upstream { &mut upstream } else { &mut downstream };
-                let answer = source.ending.within(REPLY_GRACE, ask(link, &call)).await;
-                let Some(answer) = answer else { break };
-                source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
-                if let Some(machine) = source.machine.borrow_mut().as_mut() {
-                    if machine.answer_lacks_partitions(&answer) {
-                        let statuses = control.shards.statuses();
-                        let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
-                        machine.copied(source.feeds.borrow().copied(feeds));
-                    }
-                    machine.handle_answer(control.clock.now(), answer);
-                }
-            }
-            NextCall::Sleep(until) => {
-                let longest = Duration::from_secs(3600);
-                source.poked.wait(control.clock.until(until).min(longest)).await;
-            }
-        }
+    let clusters = [&source.plan.from, &source.plan.to]
+        .map(|cluster| AdminClient::new(cluster, &control.resolver));
+    let has_stepped = Notify::default();
+    let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
+    let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
+    source.ending.within(REPLY_GRACE, future::join(provision, measure)).await;
+    source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
+    for cluster in &clusters {
+        cluster.close().await;
     }
-    source.needs_logout.set(upstream.needs_logout() || downstream.needs_logout());
-    upstream.close().await;
-    downstream.close().await;
     source.needs_logout.set(false);
 }
 
-async fn ask(link: &mut Link, call: &Call) -> Result<Answer, RequestError> {
-    match call {
-        Call::Plain(request) => {
-            link.ask_within(request, reply_limit(request)).await.map(Answer::Plain)
+/// The end of something that the provisioner has asked for.
+enum Completion {
+    Answered(TopicPlan, Result<Answer, RequestError>),
+    Listed(Listed),
+}
+
+/// Makes the provisioner's requests side by side, until the source is ending. `clusters` is indexed
+/// by [`Side`].
+async fn provision(
+    control: &Control,
+    source: &Source,
+    clusters: &[AdminClient; 2],
+    generation: u64,
+    has_stepped: &Notify,
+) {
+    let mut in_flight = FuturesUnordered::new();
+    // A step after the end could add a feed to a shard that has removed the source.
+    while !source.ending.is_set() {
+        let until = {
+            let mut machine = source.machine.borrow_mut();
+            let machine = machine.as_mut().expect("the task has made its provisioner");
+            let now = control.clock.now();
+            if let Some(listing) = machine.poll_listing(now) {
+                let listed = listing.refresh(&clusters[Side::Upstream as usize]);
+                in_flight.push(listed.map(Completion::Listed).boxed_local());
+            }
+            let mut asks_destination = false;
+            let until = loop {
+                match machine.next_call(now) {
+                    NextCall::Sleep(until) => break until,
+                    NextCall::Ask { topic, side, call } => {
+                        asks_destination |= side == Side::Downstream;
+                        let cluster = &clusters[side as usize];
+                        let ask = async move {
+                            Completion::Answered(topic, cluster.attempt(&call).await)
+                        };
+                        in_flight.push(ask.boxed_local());
+                    }
+                }
+            };
+            // No request is sent before this write, which serves all upstream lookups in a row.
+            let is_due = asks_destination || !machine.awaits_first_sights();
+            if is_due && machine.records().is_urgent() && source.save_problem.borrow().is_none() {
+                source.save_records(control, machine);
+            }
+            carry_out(control, source, machine, generation);
+            until
+        };
+        has_stepped.notify();
+        let longest = Duration::from_secs(3600);
+        let poked = pin!(source.poked.wait(control.clock.until(until).min(longest)));
+        let mut completion = None;
+        if in_flight.is_empty() {
+            poked.await;
+        } else if let Either::Left((first, _)) = future::select(in_flight.next(), poked).await {
+            completion = first;
         }
-        call => link.call(call).await,
+        while let Some(done) = completion.filter(|_| !source.ending.is_set()) {
+            complete(control, source, done);
+            completion = in_flight.next().now_or_never().flatten();
+        }
+        source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
+    }
+    has_stepped.notify();
+    // A change that is in flight gets its reply, so that it does not take effect after a reload.
+    while in_flight.next().await.is_some() {}
+}
+
+/// Makes the requests that measure the lag, over the provisioner's connection to upstream.
+async fn measure_backlogs(
+    control: &Control,
+    source: &Source,
+    upstream: &AdminClient,
+    has_stepped: &Notify,
+) {
+    let measure = async |_| {
+        let mut link = Link::over(upstream.link().clone());
+        while !source.ending.is_set()
+            && backlog::measure(&source.backlogs, &mut link, control.clock.now().mono).await
+        {
+        }
+    };
+    while !source.ending.is_set() {
+        side_by_side(0..PROBES_AT_ONCE, &measure).await;
+        has_stepped.notified().await;
+    }
+}
+
+fn complete(control: &Control, source: &Source, completion: Completion) {
+    let mut machine = source.machine.borrow_mut();
+    let Some(machine) = machine.as_mut() else { return };
+    let now = control.clock.now();
+    match completion {
+        Completion::Answered(topic, answer) => {
+            if machine.answer_lacks_partitions(&topic, &answer) {
+                let statuses = control.shards.statuses();
+                let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
+                machine.copied(source.feeds.borrow().copied(feeds));
+            }
+            machine.handle_answer(now, &topic, answer);
+        }
+        Completion::Listed(listed) => {
+            let deleted =
+                machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());
+            // The listing may have added a held topic.
+            machine.hold(now, &source.held.borrow().0);
+            for (topic, is_deleted) in deleted.into_iter().flatten() {
+                for (shard, id) in source.feeds.borrow().of_topic(topic) {
+                    let event = MirrorEvent::UpstreamDeleted(is_deleted);
+                    control.shards.send(shard, Input::Mirror(id, event));
+                }
+            }
+        }
     }
 }
 
@@ -476,22 +566,8 @@ pub(crate) async fn await_logouts(control: &Control) {
     }
 }
 
-/// Performs the provisioner's outputs and returns its next action.
-fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
-    let mut guard = source.machine.borrow_mut();
-    let Some(machine) = guard.as_mut() else { return NextCall::Sleep(Millis(u64::MAX)) };
-    let now = control.clock.now();
-    let deleted = machine.poll_listing(now, &mut control.destinations.borrow_mut());
-    if deleted.is_some() {
-        // The listing may have added a held topic.
-        machine.hold(now, &source.held.borrow().0);
-    }
-    let next = machine.next_call(now);
-    // One write serves all the upstream lookups in a row.
-    let is_batched = matches!(next, NextCall::Ask { side: Side::Upstream, .. });
-    if !is_batched && machine.records().is_urgent() && source.save_problem.borrow().is_none() {
-        source.save_records(control, machine);
-    }
+/// Performs the provisioner's outputs.
+fn carry_out(control: &Control, source: &Source, machine: &mut Provisioner, generation: u64) {
     for (key, event) in machine.take_events() {
         if let Some((shard, id)) = source.feeds.borrow().get(key) {
             control.shards.send(shard, Input::Mirror(id, event));
@@ -521,13 +597,6 @@ fn step(control: &Control, source: &Source, generation: u64) -> NextCall {
     }
     source.share_starts(control, machine);
     source.follow_claims(control, machine);
-    for (topic, is_deleted) in deleted.into_iter().flatten() {
-        for (shard, id) in source.feeds.borrow().of_topic(topic) {
-            let event = MirrorEvent::UpstreamDeleted(is_deleted);
-            control.shards.send(shard, Input::Mirror(id, event));
-        }
-    }
-    next
 }
 
 fn log_notice(source: &str, notice: Notice) {

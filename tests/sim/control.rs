@@ -1,28 +1,44 @@
 //! The simulated control thread: it reads the state files, provisions topics, places feeds and
 //! lends the large slot. The decisions are the product's own code, and this file connects them.
 
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::batch::{FeedId, SourceKey};
-use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan};
-use crate::control::discovery::Destinations;
+use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan, TopicPlan};
+use crate::control::discovery::{Destinations, Listed};
 use crate::control::large_slot::LargeSlot;
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::placement::{Placement, first_routed, first_topics};
-use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side, reply_limit};
+use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::{SourceState, StateFiles, format};
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
-const REQUEST: Ticket = Ticket(0);
+/// A call, and who waits for its answer.
+enum Asked {
+    Topic(TopicPlan, Call),
+    Listing(QueuedCall),
+}
+
+impl Asked {
+    fn call(&self) -> &Call {
+        match self {
+            Asked::Topic(_, call) | Asked::Listing(QueuedCall { call, .. }) => call,
+        }
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Line {
@@ -43,12 +59,60 @@ struct Source {
     lines: [Line; 2],
     /// The last node refused to change anything: the next one is the leader.
     wants_leader: [bool; 2],
-    asked: Option<(Side, Call)>,
+    /// By side, the calls that wait for a connection.
+    unsent: [Vec<Asked>; 2],
+    /// Each with its side.
+    in_flight: BTreeMap<Ticket, (usize, Asked)>,
+    last_ticket: u64,
+    /// Upstream, as the listing sees it.
+    lister: Rc<QueuedAdmin>,
+    listing: Option<Pin<Box<dyn Future<Output = Listed>>>>,
     wake: u64,
     feeds: MirrorFeeds,
 }
 
 impl Source {
+    /// Starts or continues the listing, and returns it once it has ended. Its pauses take no time.
+    fn advance_listing(&mut self, now: Now) -> Option<Listed> {
+        if let Some(listing) = self.machine.as_mut()?.poll_listing(now) {
+            let lister = self.lister.clone();
+            self.listing = Some(Box::pin(async move { listing.refresh(&*lister).await }));
+        }
+        loop {
+            if let Some(listed) = run_until_stalled(self.listing.as_mut()?.as_mut()) {
+                self.listing = None;
+                return Some(listed);
+            }
+            let calls = self.lister.take_calls().into_iter();
+            self.unsent[Side::Upstream as usize].extend(calls.map(Asked::Listing));
+            if self.lister.take_sleeps().is_empty() {
+                return None;
+            }
+        }
+    }
+
+    fn handle_answer(
+        &mut self,
+        world: &mut World,
+        asked: Asked,
+        answer: Result<Answer, RequestError>,
+        feeds: &impl Fn() -> Vec<FeedSnapshot>,
+    ) {
+        if let Err(trouble) = &answer {
+            world.story.tell(|| format!("the control thread's {:?}: {trouble:?}", asked.call()));
+        }
+        match (asked, &mut self.machine) {
+            (Asked::Listing(queued), _) => queued.answer(answer),
+            (Asked::Topic(topic, _), Some(machine)) => {
+                if machine.answer_lacks_partitions(&topic, &answer) {
+                    machine.copied(self.feeds.copied(feeds().iter()));
+                }
+                machine.handle_answer(world.agenda.clock(), &topic, answer);
+            }
+            (Asked::Topic(..), None) => {}
+        }
+    }
+
     fn save_records(&mut self, world: &mut World) {
         let Some(records) = self.machine.as_mut().map(Provisioner::records) else { return };
         if let Some(state) = records.unsaved().filter(|_| !world.disk.full) {
@@ -106,7 +170,11 @@ impl Control {
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
-                asked: None,
+                unsent: Default::default(),
+                in_flight: BTreeMap::new(),
+                last_ticket: 0,
+                lister: Rc::new(QueuedAdmin::new(&mirror.from.key)),
+                listing: None,
                 wake: u64::MAX,
                 feeds: MirrorFeeds::default(),
             });
@@ -203,8 +271,7 @@ impl Control {
         if self.is_draining {
             return u64::MAX;
         }
-        let waiting = self.sources.iter().filter(|source| source.asked.is_none());
-        waiting.map(|source| source.wake).min().unwrap_or(u64::MAX)
+        self.sources.iter().map(|source| source.wake).min().unwrap_or(u64::MAX)
     }
 
     pub fn is_drained(&self) -> bool {
@@ -270,68 +337,66 @@ impl Control {
         (index, event): (usize, Event),
         feeds: impl Fn() -> Vec<FeedSnapshot>,
     ) {
-        let now = world.agenda.clock();
         let source = &mut self.sources[index];
-        let answer = match event {
+        match event {
             Event::Persisted { result, .. } => {
                 if result.is_ok() {
                     source.moved.remove(0);
                 }
                 return self.begin(world, index);
             }
-            Event::ConnUp { conn, .. } => {
-                source.lines[conn.0 as usize] = Line::Up;
-                return self.ask(world, wires, index);
-            }
+            Event::ConnUp { conn, .. } => source.lines[conn.0 as usize] = Line::Up,
             Event::ConnDown { conn, cause } => {
-                let line = std::mem::replace(&mut source.lines[conn.0 as usize], Line::Down);
-                if line != Line::Dialling {
-                    return;
+                let side = conn.0 as usize;
+                if std::mem::replace(&mut source.lines[side], Line::Down) == Line::Dialling {
+                    for asked in std::mem::take(&mut source.unsent[side]) {
+                        let error = RequestError::Unreachable(cause.clone());
+                        source.handle_answer(world, asked, Err(error), &feeds);
+                    }
                 }
-                Err(RequestError::Unreachable(cause))
             }
-            Event::Replied { result, .. } => {
-                if let (Err(Failure::Refused(58)), Some((side, _))) = (&result, &source.asked) {
-                    source.wants_leader[*side as usize] = true;
-                    wires.close(world, Owner::Control(index), ConnId(*side as u32));
-                }
-                let answer = result.map(|reply| Wires::answer(world, index, reply));
-                answer.map_err(RequestError::Failed)
+            Event::Replied { ticket, result } => {
+                let (side, asked) = source.in_flight.remove(&ticket).expect("a call");
+                source.wants_leader[side] |= matches!(result, Err(Failure::Refused(58)));
+                let answer = result.map(|reply| Wires::answer(world, index, ticket, reply));
+                source.handle_answer(world, asked, answer.map_err(RequestError::Failed), &feeds);
             }
             other => panic!("the control thread hears {other:?}"),
-        };
-        if let Err(trouble) = &answer {
-            world.story.tell(|| format!("the control thread's {:?}: {trouble:?}", source.asked));
         }
-        source.asked = None;
         source.wake = 0;
-        let Some(machine) = &mut source.machine else { return };
-        if machine.answer_lacks_partitions(&answer) {
-            machine.copied(source.feeds.copied(feeds().iter()));
-        }
-        machine.handle_answer(now, answer);
+        self.send(world, wires, index);
     }
 
     /// Does what is due.
     pub fn turn(&mut self, world: &mut World, wires: &mut Wires) {
         let now = world.agenda.clock();
         for index in 0..self.sources.len() {
-            let is_busy = self.is_draining || self.sources[index].asked.is_some();
-            if is_busy || self.sources[index].wake > now.mono.0 {
+            let source = &mut self.sources[index];
+            if self.is_draining || source.wake > now.mono.0 {
                 continue;
             }
-            let Some(machine) = &mut self.sources[index].machine else {
-                self.sources[index].wake = u64::MAX;
+            let listed = source.advance_listing(now);
+            let Some(machine) = &mut source.machine else {
+                source.wake = u64::MAX;
                 continue;
             };
-            let deleted = machine.poll_listing(now, &mut self.destinations);
-            let (next, outputs) = (machine.next_call(now), machine.take_outputs());
+            let deleted = listed
+                .and_then(|listed| machine.handle_listed(now, listed, &mut self.destinations));
+            source.wake = loop {
+                match machine.next_call(now) {
+                    NextCall::Ask { topic, side, call } => {
+                        source.unsent[side as usize].push(Asked::Topic(topic, call));
+                    }
+                    NextCall::Sleep(Millis(until)) => break until,
+                }
+            };
+            let outputs = machine.take_outputs();
             for (key, event) in machine.take_events() {
-                if let Some((shard, id)) = self.sources[index].feeds.get(key) {
+                if let Some((shard, id)) = source.feeds.get(key) {
                     world.agenda.later(0, Due::Mirror(shard, id, event));
                 }
             }
-            self.sources[index].save_records(world);
+            source.save_records(world);
             for output in outputs {
                 self.carry_out(world, index, output);
             }
@@ -341,14 +406,7 @@ impl Control {
                     world.agenda.later(0, Due::Mirror(shard, id, event));
                 }
             }
-            self.sources[index].wake = match next {
-                NextCall::Ask { side, call } => {
-                    self.sources[index].asked = Some((side, call));
-                    self.ask(world, wires, index);
-                    u64::MAX
-                }
-                NextCall::Sleep(Millis(until)) => until,
-            };
+            self.send(world, wires, index);
         }
     }
 
@@ -407,27 +465,38 @@ impl Control {
         tell(world, shard, FromControl::AddFeed(Box::new(spec)));
     }
 
-    /// Sends the pending request, over a new connection if there is none.
-    fn ask(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
+    /// Sends the waiting calls, over a new connection if there is none. A connection that has to
+    /// make way for one to the leader is closed once its calls have ended.
+    fn send(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
         let source = &mut self.sources[index];
-        let Some((side, call)) = &source.asked else { return };
-        let (side, conn) = (*side as usize, ConnId(*side as u32));
-        let cluster: &ClusterPlan = [&source.plan.from, &source.plan.to][side];
-        let to = (Owner::Control(index), conn);
-        match source.lines[side] {
-            Line::Up => {
-                let timeout = cluster.request_timeout;
-                let limit = if let Call::Plain(it) = call { reply_limit(it) } else { u32::MAX };
-                wires.ask(world, to, (REQUEST, call.clone()), limit, timeout);
-            }
-            Line::Dialling => {}
-            Line::Down => {
-                source.lines[side] = Line::Dialling;
-                let number = world.cluster(&cluster.key);
-                let wants_leader = std::mem::take(&mut source.wants_leader[side]);
-                // The first node leads the metadata, whoever leads the partitions.
-                let leader = wants_leader.then(|| world.clusters[number].nodes[0].address.clone());
-                wires.connect(world, to, (number, cluster), leader.as_deref());
+        for side in 0..2 {
+            let cluster: &ClusterPlan = [&source.plan.from, &source.plan.to][side];
+            let to = (Owner::Control(index), ConnId(side as u32));
+            match source.lines[side] {
+                Line::Up if source.wants_leader[side] => {
+                    if source.in_flight.values().all(|(of, _)| *of != side) {
+                        wires.close(world, to.0, to.1);
+                    }
+                }
+                Line::Up => {
+                    for asked in source.unsent[side].drain(..) {
+                        source.last_ticket += 1;
+                        let ticket = Ticket(source.last_ticket);
+                        let call = (ticket, asked.call().clone());
+                        wires.ask(world, to, call, u32::MAX, cluster.request_timeout);
+                        source.in_flight.insert(ticket, (side, asked));
+                    }
+                }
+                Line::Down if !source.unsent[side].is_empty() => {
+                    source.lines[side] = Line::Dialling;
+                    let number = world.cluster(&cluster.key);
+                    let wants_leader = std::mem::take(&mut source.wants_leader[side]);
+                    // The first node leads the metadata, whoever leads the partitions.
+                    let leader =
+                        wants_leader.then(|| world.clusters[number].nodes[0].address.clone());
+                    wires.connect(world, to, (number, cluster), leader.as_deref());
+                }
+                Line::Down | Line::Dialling => {}
             }
         }
     }

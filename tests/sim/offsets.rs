@@ -2,14 +2,21 @@
 //!
 //! Only the seeds of this file's test have groups, so all others keep their stories.
 
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
 use std::time::Duration;
 
-use crate::control::offsets::{Copies, Next, Rounds};
-use crate::control::provision::Side;
+use tokio::sync::oneshot;
+
+use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
+use crate::control::offsets::{Copies, Rounds, SyncScope};
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
-use crate::shard::event::{ConnId, Event, Failure, RequestError};
+use crate::shard::event::{ConnId, Event, Failure, RequestError, Ticket};
 use crate::shard::snapshot::FeedSnapshot;
+use crate::time::Now;
 
 use crate::sim::agenda::Owner;
 use crate::sim::daemon::Daemon;
@@ -30,95 +37,152 @@ const BOTH: &str = "both";
 const CONSUMER: u64 = u64::MAX;
 const SEEDS: u64 = 48;
 
+/// What the task shares with its round.
+struct Shared {
+    rounds: Rounds,
+    copies: RefCell<Copies>,
+    clusters: [QueuedAdmin; 2],
+    is_cancelled: Cell<bool>,
+    now: Cell<Now>,
+}
+
+/// The task's connection to one cluster.
+#[derive(Default)]
+struct Connection {
+    is_up: bool,
+    is_dialling: bool,
+    /// It is closed once its calls have ended, and the next one goes to the leader.
+    wants_leader: bool,
+    unsent: Vec<QueuedCall>,
+}
+
 /// The daemon's task, which ends with the process.
 pub struct Task {
-    rounds: Rounds,
-    copies: Copies,
-    is_up: [bool; 2],
-    wants_leader: [bool; 2],
-    asked: Option<(Side, Call)>,
-    wake_at: u64,
+    shared: Rc<Shared>,
+    round: Option<Pin<Box<dyn Future<Output = ()>>>>,
+    connections: [Connection; 2],
+    /// Each with its cluster.
+    in_flight: BTreeMap<Ticket, (usize, QueuedCall)>,
+    last_ticket: u64,
+    sleeps: Vec<(u64, oneshot::Sender<()>)>,
+    round_at: u64,
     report_at: u64,
 }
 
 impl Task {
     pub fn new() -> Task {
-        let (copies, is_up, wants_leader, asked, wake_at, report_at) = Default::default();
-        let rounds = Rounds::new(INTERVAL, Default::default());
-        Task { rounds, copies, is_up, wants_leader, asked, wake_at, report_at }
+        let shared = Rc::new(Shared {
+            rounds: Rounds::new(Default::default()),
+            copies: RefCell::default(),
+            clusters: ["east", "west"].map(QueuedAdmin::new),
+            is_cancelled: Cell::new(false),
+            now: Cell::default(),
+        });
+        let (round, connections, in_flight, last_ticket, sleeps, round_at, report_at) =
+            Default::default();
+        Task { shared, round, connections, in_flight, last_ticket, sleeps, round_at, report_at }
     }
 
     pub fn wake(&self) -> u64 {
-        if self.asked.is_some() { u64::MAX } else { self.wake_at }
+        match self.round {
+            Some(_) => self.sleeps.iter().map(|(until, _)| *until).min().unwrap_or(u64::MAX),
+            None => self.round_at,
+        }
     }
 
     pub fn turn(&mut self, world: &mut World, daemon: &mut Daemon) {
-        let now = world.agenda.clock();
+        let (now, shared) = (world.agenda.clock(), self.shared.clone());
         if now.mono.0 >= self.report_at {
             self.report_at = now.mono.0 + REPORT_MS;
             for shard in &daemon.shards {
                 let mut maps = shard.pipeline.feeds.offset_maps();
                 for feed in shard.pipeline.snapshot(now) {
-                    self.copies.handle_feed(&feed, maps.remove(&feed.id));
+                    shared.copies.borrow_mut().handle_feed(&feed, maps.remove(&feed.id));
                 }
             }
         }
         for event in std::mem::take(&mut daemon.offset_events) {
             self.handle_event(world, daemon, event);
         }
-        if self.wake() > now.mono.0 {
-            return;
-        }
-        let rests = daemon.control.is_draining || world.paused.contains(SOURCE);
-        match self.rounds.poll_next(now, &self.copies, rests) {
-            Next::Call(side, call) => {
-                self.asked = Some((side, call));
-                self.send(world, daemon);
+        self.sleeps.retain(|(until, _)| *until > now.mono.0);
+        shared.now.set(now);
+        shared.is_cancelled.set(daemon.control.is_draining || world.paused.contains(SOURCE));
+        if self.round.is_none() && self.round_at <= now.mono.0 {
+            self.round_at = now.mono.0 + REPORT_MS;
+            if !shared.is_cancelled.get() && !shared.copies.borrow().is_empty() {
+                self.round = Some(Box::pin(round(shared.clone())));
             }
-            Next::Sleep(time) => self.wake_at = (now.mono + time).0,
-            Next::Disconnect => daemon.wires.close(world, Owner::Offsets, ConnId(WEST as u32)),
-            Next::Done => self.wake_at = now.mono.0 + REPORT_MS,
+        }
+        if self.round.take_if(|round| run_until_stalled(round.as_mut()).is_some()).is_some() {
+            self.round_at = (now.mono + INTERVAL).0;
+        }
+        for (side, cluster) in shared.clusters.iter().enumerate() {
+            let sleeps = cluster.take_sleeps().into_iter();
+            self.sleeps.extend(sleeps.map(|(time, alarm)| ((now.mono + time).0, alarm)));
+            if cluster.take_close() {
+                daemon.wires.close(world, Owner::Offsets, ConnId(side as u32));
+            }
+            self.connections[side].unsent.extend(cluster.take_calls());
+            self.send(world, daemon, side);
         }
     }
 
-    fn send(&mut self, world: &mut World, daemon: &mut Daemon) {
-        let Some((side, call)) = &self.asked else { return };
-        let (side, plan) = (*side as usize, daemon.plan.mirrors[0].clone());
+    fn send(&mut self, world: &mut World, daemon: &mut Daemon, side: usize) {
+        let (plan, connection) = (daemon.plan.mirrors[0].clone(), &mut self.connections[side]);
         let (to, cluster) = ((Owner::Offsets, ConnId(side as u32)), [&plan.from, &plan.to][side]);
-        if self.is_up[side] {
-            return daemon.wires.call(world, to, call, cluster.request_timeout);
+        if connection.is_up && connection.wants_leader {
+            if self.in_flight.values().all(|(of, _)| *of != side) {
+                daemon.wires.close(world, to.0, to.1);
+            }
+        } else if connection.is_up {
+            for queued in connection.unsent.drain(..) {
+                self.last_ticket += 1;
+                let ticket = Ticket(self.last_ticket);
+                let call = (ticket, queued.call.clone());
+                daemon.wires.ask(world, to, call, 1 << 20, cluster.request_timeout);
+                self.in_flight.insert(ticket, (side, queued));
+            }
+        } else if !connection.is_dialling && !connection.unsent.is_empty() {
+            connection.is_dialling = true;
+            let wants_leader = std::mem::take(&mut connection.wants_leader);
+            let leader = wants_leader.then(|| world.clusters[side].nodes[0].address.clone());
+            daemon.wires.connect(world, to, (side, cluster), leader.as_deref());
         }
-        let wants_leader = std::mem::take(&mut self.wants_leader[side]);
-        let leader = wants_leader.then(|| world.clusters[side].nodes[0].address.clone());
-        daemon.wires.connect(world, to, (side, cluster), leader.as_deref());
     }
 
     fn handle_event(&mut self, world: &mut World, daemon: &mut Daemon, event: Event) {
-        let ending = match event {
+        match event {
             Event::ConnUp { conn, .. } => {
-                self.is_up[conn.0 as usize] = true;
-                return self.send(world, daemon);
+                let connection = &mut self.connections[conn.0 as usize];
+                connection.is_up = true;
+                connection.is_dialling = false;
             }
-            Event::ConnDown { conn, .. } if self.is_up[conn.0 as usize] => {
-                self.is_up[conn.0 as usize] = false;
-                return;
+            Event::ConnDown { conn, cause } => {
+                let connection = &mut self.connections[conn.0 as usize];
+                connection.is_up = false;
+                if std::mem::take(&mut connection.is_dialling) {
+                    for queued in connection.unsent.drain(..) {
+                        queued.answer(Err(RequestError::Unreachable(cause.clone())));
+                    }
+                }
             }
-            Event::ConnDown { cause, .. } => Err(RequestError::Unreachable(cause)),
-            Event::Replied { result, .. } => {
-                result.map(|_| daemon.wires.take_answer()).map_err(RequestError::Failed)
+            Event::Replied { ticket, result } => {
+                let (side, queued) = self.in_flight.remove(&ticket).expect("a call");
+                let answer = result.map(|_| daemon.wires.take_answer(ticket));
+                world.story.tell(|| format!("offsets: {side} {:?}: {answer:?}", queued.call));
+                self.connections[side].wants_leader |= matches!(answer, Err(Failure::Refused(58)))
+                    && !matches!(queued.call, Call::StoreOffset { .. });
+                queued.answer(answer.map_err(RequestError::Failed));
             }
             other => panic!("the offset sync hears {other:?}"),
-        };
-        let (side, call) = self.asked.take().expect("a call");
-        world.story.tell(|| format!("offsets: {side:?} {call:?}: {ending:?}"));
-        if matches!(ending, Err(RequestError::Failed(Failure::Refused(58))))
-            && !matches!(call, Call::StoreOffset { .. })
-        {
-            self.wants_leader[side as usize] = true;
-            daemon.wires.close(world, Owner::Offsets, ConnId(side as u32));
         }
-        self.rounds.handle_ending(ending);
     }
+}
+
+async fn round(shared: Rc<Shared>) {
+    let Shared { rounds, copies, clusters: [upstream, destination], is_cancelled, now } = &*shared;
+    let scope = SyncScope { upstream, destination, copies, is_cancelled: &|| is_cancelled.get() };
+    rounds.run(&scope, || now.get()).await;
 }
 
 /// The consumers, and what is known about their offsets.

@@ -81,8 +81,8 @@ pub struct Wires {
     links: BTreeMap<u64, Link>,
     memories: Vec<((Owner, usize), Memory)>,
     last: u64,
-    /// To the one call of the offset sync. It outlives the connection, as its event does.
-    answer: Option<Answer>,
+    /// To the calls of the offset sync. An answer outlives the connection, as its event does.
+    answers: BTreeMap<Ticket, Answer>,
 }
 
 impl Wires {
@@ -147,19 +147,9 @@ impl Wires {
         });
     }
 
-    /// Sends a call of the offset sync; [`Wires::take_answer`] follows its event.
-    pub fn call(&mut self, world: &mut World, to: (Owner, ConnId), call: &Call, timeout: Duration) {
-        let Some(number) = self.find(to.0, to.1) else {
-            let lost = Event::Replied { ticket: Ticket(0), result: Err(Failure::Lost) };
-            return world.agenda.later(0, Agendum::News(to.0, lost));
-        };
-        self.drive(world, number, |link, world| {
-            link.client.call(now(world), (Ticket(0), call.clone()), 1 << 20, timeout);
-        });
-    }
-
-    pub fn take_answer(&mut self) -> Answer {
-        self.answer.take().expect("a reply has its answer")
+    /// The answer that follows a reply to the offset sync.
+    pub fn take_answer(&mut self, ticket: Ticket) -> Answer {
+        self.answers.remove(&ticket).expect("a reply has its answer")
     }
 
     /// Starts or cancels a wait of a shard.
@@ -176,7 +166,7 @@ impl Wires {
         }
     }
 
-    /// Sends a call of a provisioner. [`Wires::answer`] completes its reply.
+    /// Sends a call. [`Wires::answer`] or [`Wires::take_answer`] completes its reply.
     pub fn ask(
         &mut self,
         world: &mut World,
@@ -194,8 +184,8 @@ impl Wires {
         });
     }
 
-    pub fn answer(world: &mut World, source: usize, reply: Reply) -> Answer {
-        world.call_answers.remove(&source).unwrap_or(Answer::Plain(reply))
+    pub fn answer(world: &mut World, source: usize, ticket: Ticket, reply: Reply) -> Answer {
+        world.call_answers.remove(&(source, ticket)).unwrap_or(Answer::Plain(reply))
     }
 
     /// Takes what a cluster does on its transports without a request. A mute one loses it.
@@ -280,7 +270,7 @@ impl Wires {
             if link.owner == Owner::Offsets
                 && let Output::Event(Event::Replied { ticket, result: Ok(reply) }) = &output
             {
-                self.answer = Some(link.client.take_answer(*ticket, Reply::clone(reply)));
+                self.answers.insert(*ticket, link.client.take_answer(*ticket, Reply::clone(reply)));
             }
             link.perform(world, output);
         }
@@ -316,7 +306,7 @@ impl Link {
                     (self.owner, &event)
                 {
                     let answer = self.client.take_answer(*ticket, reply.clone());
-                    world.call_answers.insert(source, answer);
+                    world.call_answers.insert((source, *ticket), answer);
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }

@@ -38,7 +38,7 @@ pub struct World {
     /// The control file of each mirror.
     pub controls: BTreeMap<SourceKey, ControlState>,
     /// The answer to each provisioner's last call, until it takes the event.
-    pub call_answers: BTreeMap<usize, management::Answer>,
+    pub call_answers: BTreeMap<(usize, crate::shard::event::Ticket), management::Answer>,
     /// The daemon is started with `--accept-gap`.
     pub accept_gap: bool,
     pub story: Story,

@@ -36,6 +36,7 @@ struct Switches {
     ending: AtomicBool,
     sockets: Mutex<Vec<TcpStream>>,
     accepted: AtomicU64,
+    pieces_sent: AtomicU64,
     /// The connections with a lower number have their requests held.
     held_below: AtomicU64,
     held_bytes: AtomicUsize,
@@ -120,6 +121,12 @@ impl Proxy {
         }
     }
 
+    /// The pieces that clients have sent. Under a delay, requests that are in flight together
+    /// travel as one piece, so this counts round trips.
+    pub fn pieces_sent(&self) -> u64 {
+        self.switches.pieces_sent.load(Ordering::Relaxed)
+    }
+
     /// Connections taken since the start.
     pub fn accepted(&self) -> u64 {
         self.switches.accepted.load(Ordering::Relaxed)
@@ -188,6 +195,7 @@ fn forward(
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Err(_) => break,
             };
+            switches.pieces_sent.fetch_add((toward == Toward::Server).into(), Ordering::Relaxed);
             if is_held() || !held.is_empty() {
                 held.extend_from_slice(&buffer[..length]);
                 switches.held_bytes.fetch_add(length, Ordering::Relaxed);

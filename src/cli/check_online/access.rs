@@ -10,11 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use iggy_binary_protocol::WireIdentifier;
 
-use super::survey::{Look, answer_of};
+use super::survey::Look;
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::{Grants, Query, Right};
-use crate::shard::driver::link::Link;
 
 /// The bytes of a reply that hold a topic's id and creation time, also in a list.
 const IDENTITY_LEN: usize = 16;
@@ -32,35 +32,35 @@ pub(super) struct Access {
 impl Access {
     /// `None` if the cluster does not tell the user's grants.
     pub async fn ask(
-        link: &mut Link,
+        client: &AdminClient,
         topics: &BTreeMap<TopicName, Look>,
-    ) -> Result<Option<Access>, String> {
-        let me = query(link, Query::Me).await?.unwrap_or_default();
+    ) -> Result<Option<Access>, AdminError> {
+        let me = query(client, Query::Me).await?.unwrap_or_default();
         let Some(user) = u32_at(&me, 4) else { return Ok(None) };
-        let user = query(link, Query::User(user)).await?.unwrap_or_default();
+        let user = query(client, Query::User(user)).await?.unwrap_or_default();
         let Some(grants) = Grants::decode(&user) else { return Ok(None) };
         let mut access = Access { grants, streams: BTreeMap::new(), topics: BTreeMap::new() };
         // This right includes all others.
         if access.grants.allows(Right::CreateStream, None, None) {
             return Ok(Some(access));
         }
-        // Existing topics come first, because they identify their stream.
-        let mut names: Vec<_> =
-            topics.iter().map(|(name, look)| (!matches!(look, Look::Found(_)), name)).collect();
-        names.sort();
-        for (is_unknown, name) in names {
-            let (stream, topic) = (named(&name.stream)?, named(&name.topic)?);
-            let topic = Some(topic).filter(|_| !is_unknown);
-            if let Some(topic) = topic.clone() {
-                let reply = query(link, Query::Topic(stream.clone(), topic)).await?;
-                let id = u32_at(&reply.unwrap_or_default(), 0);
-                access.topics.extend(id.map(|id| (name.clone(), id)));
-            }
-            if !access.streams.contains_key(&name.stream) {
-                let ids = stream_ids(link, &access.grants, stream, topic).await?;
-                access.streams.insert(name.stream.clone(), ids);
-            }
-        }
+        let named = |name: &str| {
+            WireIdentifier::named(name).map_err(|error| AdminError::malformed(client.key(), error))
+        };
+        let found = topics.iter().filter(|(_, look)| matches!(look, Look::Found(_)));
+        let topic_ids = try_side_by_side(found.clone(), async |(name, _)| {
+            let reply = query(client, Query::Topic(named(&name.stream)?, named(&name.topic)?));
+            Ok(u32_at(&reply.await?.unwrap_or_default(), 0).map(|id| (name.clone(), id)))
+        });
+        access.topics = topic_ids.await?.into_iter().flatten().collect();
+        // An existing topic identifies its stream.
+        let mut streams: BTreeMap<_, _> = topics.keys().map(|name| (&name.stream, None)).collect();
+        streams.extend(found.rev().map(|(name, _)| (&name.stream, Some(&*name.topic))));
+        let ids = try_side_by_side(streams, async |(stream, topic)| {
+            let topic = topic.map(named).transpose()?;
+            Ok((stream.clone(), stream_ids(client, &access.grants, named(stream)?, topic).await?))
+        });
+        access.streams = ids.await?.into_iter().collect();
         Ok(Some(access))
     }
 
@@ -82,33 +82,32 @@ impl Access {
 
 /// The ids that the stream of this name may have. `topic` is one of its topics, if any is known.
 async fn stream_ids(
-    link: &mut Link,
+    client: &AdminClient,
     grants: &Grants,
     name: WireIdentifier,
     topic: Option<WireIdentifier>,
-) -> Result<Vec<Option<u32>>, String> {
-    if let Ok(stream) = query(link, Query::Stream(name.clone())).await? {
+) -> Result<Vec<Option<u32>>, AdminError> {
+    if let Ok(stream) = query(client, Query::Stream(name.clone())).await? {
         return Ok(u32_at(&stream, 0).map(Some).into_iter().collect());
     }
-    let mut identity = async |stream: WireIdentifier| -> Result<Option<Bytes>, String> {
+    let identity = async |stream: WireIdentifier| -> Result<Option<Bytes>, AdminError> {
         // The stream that is sought exists and cannot be read.
-        if query(link, Query::Stream(stream.clone())).await?.is_ok() {
+        if query(client, Query::Stream(stream.clone())).await?.is_ok() {
             return Ok(None);
         }
         let topics = match &topic {
             Some(topic) => Query::Topic(stream, topic.clone()),
             None => Query::Topics(stream),
         };
-        let reply = query(link, topics).await?.ok();
+        let reply = query(client, topics).await?.ok();
         Ok(reply.map(|reply| reply.slice(..reply.len().min(IDENTITY_LEN))))
     };
     let Some(sought) = identity(name).await? else { return Ok(vec![None]) };
-    let mut ids = Vec::new();
-    for id in grants.streams() {
-        if identity(WireIdentifier::numeric(id)).await?.as_ref() == Some(&sought) {
-            ids.push(Some(id));
-        }
-    }
+    let matching = try_side_by_side(grants.streams(), async |id| {
+        let is_sought = identity(WireIdentifier::numeric(id)).await?.as_ref() == Some(&sought);
+        Ok(is_sought.then_some(id))
+    });
+    let mut ids: Vec<_> = matching.await?.into_iter().filter(Option::is_some).collect();
     let is_empty = sought.len() < IDENTITY_LEN;
     if ids.is_empty() || (is_empty && grants.allows(Right::ListTopics, None, None)) {
         ids.push(None);
@@ -117,16 +116,19 @@ async fn stream_ids(
 }
 
 /// Any refusal but that of a missing right ends the questions, since it proves nothing.
-async fn query(link: &mut Link, query: Query) -> Result<Result<Bytes, ServerError>, String> {
-    match answer_of(link.query(&query).await)? {
-        Err(error) if error.is_not_found() => Ok(Ok(Bytes::new())),
-        Err(error) if !error.is_unauthorized() && !error.is_unsupported() => Err(error.to_string()),
-        answer => Ok(answer),
+async fn query(
+    client: &AdminClient,
+    query: Query,
+) -> Result<Result<Bytes, ServerError>, AdminError> {
+    let error = match client.link().query(&query).await {
+        Ok(body) => return Ok(Ok(body)),
+        Err(error) => AdminError::new(client.key(), error),
+    };
+    match error.refusal() {
+        Some(refusal) if refusal.is_not_found() => Ok(Ok(Bytes::new())),
+        Some(refusal) if refusal.is_unauthorized() || refusal.is_unsupported() => Ok(Err(refusal)),
+        _ => Err(error),
     }
-}
-
-fn named(name: &str) -> Result<WireIdentifier, String> {
-    WireIdentifier::named(name).map_err(|error| error.to_string())
 }
 
 fn u32_at(body: &[u8], at: usize) -> Option<u32> {

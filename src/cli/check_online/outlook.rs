@@ -1,15 +1,16 @@
 //! Works out what a start would do with each topic of a mirror, for `tidegate plan`. It only reads.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use serde::Serialize;
 
 use super::selection::Selected;
-use super::survey::{Look, SavedPositions, Survey, answer_of};
+use super::survey::{Look, SavedPositions, Survey};
 use super::{expanded, judge, saved_of};
+use crate::admin_client::{AdminClient, AdminError, try_side_by_side};
 use crate::batch::TopicName;
 use crate::cli::Exit;
+use crate::cli::clusters::Clusters;
 use crate::cli::report::Finding;
 use crate::config::{
     Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
@@ -18,9 +19,6 @@ use crate::config::{
 use crate::control::provision::options::{Difference, differences};
 use crate::control::provision::preview::{Preview, Start};
 use crate::iggy_wire::TopicInfo;
-use crate::iggy_wire::management::{Answer, Call};
-use crate::shard::driver::link::Link;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::statefile::control::ControlState;
 use crate::statefile::{FeedState, StateFiles};
 
@@ -65,6 +63,7 @@ pub(in crate::cli) struct Outlook {
 /// Asks the clusters about one mirror. `running`: a daemon holds the state `files`.
 pub(in crate::cli) async fn ask(
     config: &Config,
+    clusters: &Clusters,
     listed: &MirrorPlan,
     files: &StateFiles,
     running: bool,
@@ -75,9 +74,7 @@ pub(in crate::cli) async fn ask(
         let why = "a state file is unreadable; `tidegate check` says what to do";
         return Err((Exit::State, format!("source {}: {why}", listed.key)));
     };
-    let resolver = ResolverThread::for_clusters(&config.access).and_then(Resolver::new);
-    let resolver: Rc<Resolver> = resolver.map_err(local)?;
-    let selected = Selected::ask(config, listed, resolver.clone()).await;
+    let selected = Selected::ask(config, listed, clusters).await;
     selected.failure.clone().map_or(Ok(()), |why| Err(peer(why)))?;
     let alone = Config { routed: Vec::new(), ..expanded(config, std::slice::from_ref(&selected)) };
     let positions = SavedPositions { mirrors: vec![Some(saved.clone())], ..Default::default() };
@@ -90,32 +87,30 @@ pub(in crate::cli) async fn ask(
     let mut preview = Preview::new(plan, &options, &saved, &control);
     let by_topic = judge::by_topic(&saved);
     let facts = Facts { plan, survey: &survey, control: &control, running };
-    let (mut topics, mut up) = (Vec::new(), Link::new(plan.from.clone(), resolver));
-    let mut failure = None;
+    let mut topics = Vec::new();
     for name in &plan.topics {
         let entries = by_topic.get(&(&name.upstream, &name.downstream));
         let entries = entries.map_or(&[][..], Vec::as_slice);
         let is_discovered = !listed.topics.contains(name);
         let syncs = options.sync_topic_options.unwrap_or(is_discovered);
-        let mut topic = facts.outlook(name, entries, syncs);
+        let topic = facts.outlook(name, entries, syncs);
         let info = facts.found(&plan.from.key, &name.upstream);
-        if let Some(info) = info.filter(|_| topic.action != Action::Blocked) {
-            let starts = match facts.starts_over(name, entries) {
-                true => BTreeMap::new(),
-                false => preview.starts(name, is_discovered, entries, info),
-            };
-            match uncopied(&mut up, &name.upstream, info, &starts).await {
-                Ok(messages) => (topic.messages, topic.bytes) = (messages, size(info, messages)),
-                Err(why) => {
-                    failure = Some(peer(why));
-                    break;
-                }
-            }
-        }
-        topics.push(topic);
+        let info = info.filter(|_| topic.action != Action::Blocked);
+        let starts = match info.filter(|_| !facts.starts_over(name, entries)) {
+            Some(info) => preview.starts(name, is_discovered, entries, info),
+            None => BTreeMap::new(),
+        };
+        topics.push((topic, info, starts));
     }
-    up.close().await;
-    failure.map_or(Ok(Outlook { selected, topics }), Err)
+    let topics = try_side_by_side(topics, async |(mut topic, info, starts)| {
+        if let Some(info) = info {
+            topic.messages = uncopied(&clusters.up, &topic.name.upstream, info, &starts).await?;
+            topic.bytes = size(info, topic.messages);
+        }
+        Ok(topic)
+    });
+    let topics = topics.await.map_err(|error| peer(error.to_string()))?;
+    Ok(Outlook { selected, topics })
 }
 
 struct Facts<'a> {
@@ -190,29 +185,26 @@ impl<'a> Facts<'a> {
 
 /// The stored messages from each partition's start on. One without a start counts in full.
 async fn uncopied(
-    up: &mut Link,
+    up: &AdminClient,
     name: &TopicName,
     info: &TopicInfo,
     starts: &BTreeMap<u32, Start>,
-) -> Result<u64, String> {
-    let mut sum = 0_u64;
-    for row in &info.partitions {
+) -> Result<u64, AdminError> {
+    let counts = try_side_by_side(&info.partitions, async |row| {
         let start = match starts.get(&row.id) {
             None => 0,
             Some(Start::Offset(offset)) => *offset,
             Some(Start::Time(time)) => {
-                let TopicName { stream, topic } = name.clone();
-                let call = Call::FirstSince { stream, topic, partition: row.id, time: *time };
-                match answer_of(up.call(&call).await)? {
-                    Ok(Answer::Offset(first)) => first.unwrap_or(row.end()),
-                    Ok(_) => return Err(format!("reading {name}: a reply of another kind")),
-                    Err(error) => return Err(format!("reading {name}: {error}")),
-                }
+                let first = up.partition_at_any_node(name, row.id).first_since(*time).await;
+                let named = |AdminError { cluster, cause }| {
+                    AdminError::unavailable(&cluster, format!("reading {name}: {cause}"))
+                };
+                first.map_err(named)?.unwrap_or(row.end())
             }
         };
-        sum = sum.saturating_add(row.end().saturating_sub(start).min(row.messages_count));
-    }
-    Ok(sum)
+        Ok(row.end().saturating_sub(start).min(row.messages_count))
+    });
+    Ok(counts.await?.into_iter().fold(0, u64::saturating_add))
 }
 
 fn size(info: &TopicInfo, messages: u64) -> u64 {

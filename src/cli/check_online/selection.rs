@@ -1,19 +1,16 @@
 //! Finds the topics that a mirror would copy, and those that it would leave out. It only reads.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
 
-use super::survey::answer_of;
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, or_refusal, try_side_by_side};
 use crate::batch::TopicName;
+use crate::cli::clusters::Clusters;
 use crate::cli::report::{Class, Finding};
 use crate::cli::topics::{self, Refusal, Topics};
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::control::discovery::LIST_REPLY_LIMIT;
 use crate::control::provision::mark::Origin;
 use crate::iggy_wire::{Reply, Request};
-use crate::shard::driver::link::Link;
-use crate::shard::driver::resolve::Resolver;
 use crate::status::advice::Names;
 use crate::status::reason;
 
@@ -39,31 +36,19 @@ impl Selected {
         Selected { plan: plan.clone(), excluded, refused, skipped, deleted, failure }
     }
 
-    pub(super) async fn ask(
-        config: &Config,
-        plan: &MirrorPlan,
-        resolver: Rc<Resolver>,
-    ) -> Selected {
-        let mut up = Link::new(plan.from.clone(), resolver.clone());
-        let mut down = Link::new(plan.to.clone(), resolver);
+    pub(super) async fn ask(config: &Config, plan: &MirrorPlan, clusters: &Clusters) -> Selected {
         let mut selected = Selected::listed(plan);
-        selected.failure = selected.fill(config, &mut up, &mut down).await.err();
-        up.close().await;
-        down.close().await;
+        let filled = selected.fill(config, clusters).await;
+        selected.failure = filled.err().map(|error| error.to_string());
         selected
     }
 
-    async fn fill(
-        &mut self,
-        config: &Config,
-        up: &mut Link,
-        down: &mut Link,
-    ) -> Result<(), String> {
+    async fn fill(&mut self, config: &Config, clusters: &Clusters) -> Result<(), AdminError> {
         let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
         // This comes first, so that a topic that is created meanwhile does not seem left out.
-        let mut left_out = matching(&options.selection, up).await?;
+        let mut left_out = matching(&options.selection, &clusters.up).await?;
         let Topics { plan, refused, deleted, copies } =
-            topics::discover(config, &self.plan, up, down).await?;
+            topics::discover(config, &self.plan, clusters).await?;
         let skipped =
             copies.iter().map(|(topic, origin)| (topic.upstream.clone(), self.why(origin)));
         self.skipped = skipped.collect();
@@ -83,8 +68,12 @@ impl Selected {
         }
         (self.refused, self.deleted) = (refused, deleted);
         let mut copied = Vec::new();
-        for (index, topic) in plan.topics.into_iter().enumerate() {
-            match topics::returning(&topic, index >= listed, up, down).await? {
+        let origins = try_side_by_side(plan.topics.iter().enumerate(), async |(index, topic)| {
+            topics::returning(topic, index >= listed, clusters).await
+        });
+        let origins = origins.await?;
+        for (index, (topic, origin)) in plan.topics.into_iter().zip(origins).enumerate() {
+            match origin {
                 Some(origin) => {
                     let why = self.why(&origin);
                     let upstream = topic.upstream;
@@ -162,10 +151,12 @@ fn expected(refusal: &Refusal) -> &'static str {
 
 /// The topics that a pattern of `include` matches, whatever `exclude` says. Refused lists are left
 /// out: discovery reports those that it needs.
-async fn matching(selection: &Selection, up: &mut Link) -> Result<BTreeSet<TopicName>, String> {
+async fn matching(
+    selection: &Selection,
+    up: &AdminClient,
+) -> Result<BTreeSet<TopicName>, AdminError> {
     let patterns = || selection.patterns.iter().map(|it| &it.pattern);
-    let mut list =
-        async |request: Request| answer_of(up.ask_within(&request, LIST_REPLY_LIMIT).await);
+    let list = async |request| or_refusal(up.ask(request).await);
     let mut streams: BTreeSet<String> =
         patterns().filter_map(|it| it.stream.literal()).map(str::to_owned).collect();
     if patterns().any(|it| it.stream.literal().is_none())
@@ -174,14 +165,11 @@ async fn matching(selection: &Selection, up: &mut Link) -> Result<BTreeSet<Topic
         let names = all.into_iter().map(|it| it.name);
         streams.extend(names.filter(|name| patterns().any(|it| it.stream.matches(name))));
     }
-    let mut found = BTreeSet::new();
-    for stream in streams {
-        if let Ok(Reply::Topics(all)) =
-            list(Request::Topics { stream: stream.as_str().into() }).await?
-        {
-            let names = all.iter().map(|it| TopicName::new(&stream, &it.name));
-            found.extend(names.filter(|name| patterns().any(|it| it.matches(name))));
-        }
-    }
-    Ok(found)
+    let found = try_side_by_side(&streams, async |stream| {
+        let listed = list(Request::Topics { stream: stream.as_str().into() }).await?;
+        let Ok(Reply::Topics(all)) = listed else { return Ok(Vec::new()) };
+        let names = all.iter().map(|info| TopicName::new(stream, &info.name));
+        Ok(names.filter(|name| patterns().any(|pattern| pattern.matches(name))).collect())
+    });
+    Ok(found.await?.into_iter().flatten().collect())
 }

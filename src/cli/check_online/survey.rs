@@ -9,18 +9,25 @@ use std::time::Duration;
 use super::access::Access;
 use super::database::{self, Database};
 use super::judge::by_topic;
+use crate::admin_client::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
+    try_side_by_side,
+};
 use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::setup::RowMoves;
 use crate::shard::cluster::nodes::address_of;
-use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{ConnError, Failure, RequestError};
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::{CaptureState, FeedState};
+
+/// The largest reply with a message that is compared with its saved fingerprint.
+const MESSAGE_REPLY_LIMIT: u64 = 1 << 20;
 
 /// Positions by source, in the order of the plan.
 #[derive(Debug, Default)]
@@ -209,18 +216,14 @@ async fn ask_cluster(
     questions: Questions,
 ) -> Answers {
     let mut answers = Answers::default();
-    let dial = |address: &String| {
+    let dials = side_by_side(&cluster.addresses, async |address| {
         let one = ClusterPlan { addresses: vec![address.clone()], ..ClusterPlan::clone(&cluster) };
-        let mut link = Link::new(Arc::new(one), resolver.clone());
-        monoio::spawn(async move {
-            let answer = link.ask(&Request::Ping).await;
-            (link, answer)
-        })
-    };
-    let dials: Vec<_> = cluster.addresses.iter().map(dial).collect();
+        let client = AdminClient::new(&Arc::new(one), &resolver);
+        let answer = client.attempt(&Call::Plain(Request::Ping)).await;
+        (client, answer)
+    });
     let mut usable = None;
-    for (address, dial) in cluster.addresses.iter().zip(dials) {
-        let (mut link, answer) = dial.await;
+    for (address, (client, answer)) in cluster.addresses.iter().zip(dials.await) {
         let error = match answer {
             Err(RequestError::Unreachable(error)) => Some(error),
             Err(RequestError::Failed(failure)) => {
@@ -230,20 +233,20 @@ async fn ask_cluster(
             Ok(_) => None,
         };
         if error.is_none() && usable.is_none() {
-            usable = Some(link);
+            usable = Some(client);
         } else {
-            link.close().await;
+            client.close().await;
         }
         answers.addresses.push((address.clone(), error));
     }
-    if let Some(mut link) = usable {
-        answers.round_trip = link.round_trip().unwrap_or_default();
-        if let Err(why) = answers.fill(&mut link, questions).await {
-            answers.broken_off = Some(why);
+    if let Some(client) = usable {
+        answers.round_trip = client.link().round_trip().unwrap_or_default();
+        if let Err(error) = answers.fill(&client, questions).await {
+            answers.broken_off = Some(error.failure().map_or(error.cause.to_string(), words));
         } else if has_tls {
-            answers.addresses.extend(untrusted_nodes(&mut link, &cluster, &resolver).await);
+            answers.addresses.extend(untrusted_nodes(&client, &cluster).await);
         }
-        link.close().await;
+        client.close().await;
     }
     answers
 }
@@ -251,120 +254,96 @@ async fn ask_cluster(
 /// The advertised nodes with which TLS fails. A daemon dials them too, often by an IP address that
 /// the certificate lacks.
 async fn untrusted_nodes(
-    link: &mut Link,
-    cluster: &Arc<ClusterPlan>,
-    resolver: &Rc<Resolver>,
+    client: &AdminClient,
+    cluster: &ClusterPlan,
 ) -> Vec<(String, Option<ConnError>)> {
-    let roster = match link.ask(&Request::ClusterMetadata).await {
+    let roster = match client.ask(Request::ClusterMetadata).await {
         Ok(Reply::Cluster(roster)) if roster.len() > 1 => roster,
         _ => return Vec::new(),
     };
-    let advertised = roster.iter().filter_map(|node| address_of(node, link.place()?));
+    let advertised = roster.iter().filter_map(|node| address_of(node, &client.link().place()?));
     let mut advertised: BTreeSet<Arc<str>> = advertised.collect();
     advertised.retain(|address| !cluster.addresses.iter().any(|known| **known == **address));
-    let dial = |address: Arc<str>| {
-        let mut link = Link::to(cluster.clone(), resolver.clone(), Some(address.clone()));
-        monoio::spawn(async move {
-            let answer = link.ask(&Request::Ping).await;
-            link.close().await;
-            (address, answer)
-        })
-    };
-    let dials: Vec<_> = advertised.into_iter().map(dial).collect();
-    let mut untrusted = Vec::new();
-    for dial in dials {
-        if let (address, Err(RequestError::Unreachable(error))) = dial.await
-            && error.is_tls()
-        {
-            untrusted.push((address.to_string(), Some(error)));
+    let untrusted = side_by_side(advertised, async |address| {
+        match client.node_link(&address).call(&Call::Plain(Request::Ping)).await {
+            Err(RequestError::Unreachable(error)) if error.is_tls() => {
+                Some((address.to_string(), Some(error)))
+            }
+            _ => None,
         }
-    }
-    untrusted
+    });
+    untrusted.await.into_iter().flatten().collect()
 }
 
 impl Answers {
-    async fn fill(&mut self, link: &mut Link, questions: Questions) -> Result<(), String> {
-        if let Ok(Reply::Cluster(nodes)) = ask(link, Request::ClusterMetadata).await? {
-            self.nodes = nodes.into_iter().map(|n| (n.name, n.ip, n.tcp_port)).collect();
-        }
-        if let Ok(Reply::Streams(streams)) = ask(link, Request::Streams).await? {
-            self.streams = streams.into_iter().map(|s| (s.name, s.created_at)).collect();
-        }
-        if let Ok(Reply::Options(options)) = ask(link, Request::DescribeTopicOptions).await? {
-            self.options = Some(options.into_iter().map(|option| option.key).collect());
-        }
-        for name in questions.topics {
-            let (stream, topic) = (name.stream.clone(), name.topic.clone());
-            let look = match ask(link, Request::Topic { stream, topic }).await? {
-                Ok(Reply::Topic(Some(info))) => Look::Found(info),
-                Ok(_) => Look::Missing,
-                Err(error) => Look::Refused(error),
-            };
-            self.topics.insert(name, look);
-        }
-        // This needs the open connection, which the poll of a large message ends.
-        self.access = Access::ask(link, &self.topics).await?;
-        for at in questions.logs {
-            if matches!(self.topics.get(&at.0), Some(Look::Found(_)))
-                && let Some(log) = look_at(link, &at).await?
-            {
-                self.logs.insert(at, log);
+    async fn fill(&mut self, client: &AdminClient, questions: Questions) -> Result<(), AdminError> {
+        let general = [Request::ClusterMetadata, Request::Streams, Request::DescribeTopicOptions];
+        let replies =
+            try_side_by_side(general, async |request| or_refusal(client.ask(request).await));
+        for reply in replies.await?.into_iter().flatten() {
+            match reply {
+                Reply::Cluster(nodes) => {
+                    self.nodes = nodes.into_iter().map(|n| (n.name, n.ip, n.tcp_port)).collect();
+                }
+                Reply::Streams(streams) => {
+                    self.streams = streams.into_iter().map(|s| (s.name, s.created_at)).collect();
+                }
+                Reply::Options(options) => {
+                    self.options = Some(options.into_iter().map(|option| option.key).collect());
+                }
+                _ => {}
             }
         }
+        let topics = try_side_by_side(questions.topics, async |name| {
+            let look = match or_refusal(client.topic(&name).await)? {
+                Ok(Some(info)) => Look::Found(info),
+                Ok(None) => Look::Missing,
+                Err(error) => Look::Refused(error),
+            };
+            Ok((name, look))
+        });
+        self.topics.extend(topics.await?);
+        // This needs the open connection, which the poll of a large message ends.
+        self.access = Access::ask(client, &self.topics).await?;
+        let logs = try_side_by_side(questions.logs, async |at| {
+            let (name, partition, offset) = &at;
+            let Some(Look::Found(info)) = self.topics.get(name) else { return Ok(None) };
+            let partition = client.partition_at_any_node(name, *partition).with_sizes_of(info);
+            Ok(look_at(&partition, *offset).await?.map(|log| (at, log)))
+        });
+        self.logs = logs.await?.into_iter().flatten().collect();
         Ok(())
     }
 }
 
-async fn ask(link: &mut Link, request: Request) -> Result<Result<Reply, ServerError>, String> {
-    answer_of(link.ask(&request).await)
-}
-
-/// The cluster's reply or error status. Fails if the cluster does not respond.
-pub(in crate::cli) fn answer_of<T>(
-    result: Result<T, RequestError>,
-) -> Result<Result<T, ServerError>, String> {
-    match result {
-        Ok(reply) => Ok(Ok(reply)),
-        Err(RequestError::Failed(Failure::Refused(code))) => Ok(Err(ServerError { code })),
-        Err(RequestError::Failed(failure)) => Err(words(&failure)),
-        Err(RequestError::Unreachable(error)) => Err(error.to_string()),
-    }
-}
-
 /// Reads the message and the log end with one poll; `None` if the message is too large to read.
-async fn look_at(link: &mut Link, at: &LogAt) -> Result<Option<Log>, String> {
-    let (name, partition, offset) = at;
-    let (stream, topic) = (name.stream.clone(), name.topic.clone());
+async fn look_at(
+    partition: &PartitionClient<'_>,
+    offset: Option<u64>,
+) -> Result<Option<Log>, AdminError> {
     let from = offset.map_or(PollFrom::Last, PollFrom::Offset);
-    match link.ask(&Request::Poll { stream, topic, partition: *partition, from, count: 1 }).await {
-        Ok(Reply::Polled(polled)) => {
-            let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
-            let end = match records.last() {
-                Some(last) => end_of_reply(&polled, last),
-                None => end_of_log_read(&polled, offset.map_or(0, |offset| offset + 1)),
-            };
-            let mut messages = records.iter().flat_map(Record::messages);
-            let message = messages.find(|message| Some(message.offset) == *offset);
-            let message = message.map(|message| fingerprint(&message));
-            let is_skipped = message.is_none() && !records.is_empty();
-            let is_in_hole = is_skipped && begins_below(link, at).await;
-            Ok(Some(Log { end, message, is_in_hole }))
-        }
-        Ok(_) | Err(RequestError::Failed(Failure::Refused(_) | Failure::TooLarge { .. })) => {
-            Ok(None)
-        }
-        Err(RequestError::Failed(failure)) => Err(words(&failure)),
-        Err(RequestError::Unreachable(error)) => Err(error.to_string()),
-    }
+    let polled = match partition.poll_once(from, 1, MESSAGE_REPLY_LIMIT).await {
+        Err(error) if error.refusal().is_some() || error.is_too_large() => return Ok(None),
+        polled => polled?,
+    };
+    let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
+    let end = match records.last() {
+        Some(last) => end_of_reply(&polled, last),
+        None => end_of_log_read(&polled, offset.map_or(0, |offset| offset + 1)),
+    };
+    let mut messages = records.iter().flat_map(Record::messages);
+    let message = messages.find(|message| Some(message.offset) == offset);
+    let message = message.map(|message| fingerprint(&message));
+    let is_skipped = message.is_none() && !records.is_empty();
+    let is_in_hole = is_skipped && begins_below(partition, offset).await;
+    Ok(Some(Log { end, message, is_in_hole }))
 }
 
 /// Whether the log is known to have a message below the offset.
-async fn begins_below(link: &mut Link, (name, partition, offset): &LogAt) -> bool {
-    let (stream, topic, partition) = (name.stream.clone(), name.topic.clone(), *partition);
-    let first = Request::Poll { stream, topic, partition, from: PollFrom::First, count: 1 };
-    let Ok(Reply::Polled(polled)) = link.ask(&first).await else { return false };
-    let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
-    records.first().is_some_and(|record| Some(record.first_offset()) < *offset)
+async fn begins_below(partition: &PartitionClient<'_>, offset: Option<u64>) -> bool {
+    let first = partition.poll_once(PollFrom::First, 1, MESSAGE_REPLY_LIMIT).await;
+    let records = first.and_then(|polled| partition.records(&polled)).unwrap_or_default();
+    records.first().is_some_and(|record| Some(record.first_offset()) < offset)
 }
 
 fn words(failure: &Failure) -> String {

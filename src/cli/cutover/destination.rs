@@ -1,30 +1,37 @@
 //! The steps of a cutover that need only the destination.
 
+use std::collections::BTreeSet;
+
+use crate::admin_client::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
+};
 use crate::batch::TopicName;
-use crate::cli::clusters::{Cluster, ReadError, in_parallel};
 use crate::cli::verify::Saved;
 use crate::cli::verify::difference::{Difference, Field};
 use crate::cli::verify::outcome::{Outcome, Verdict, Verified};
-use crate::config::{Config, MirrorPlan};
+use crate::config::{MirrorPlan, TopicPlan};
 use crate::control::provision::mark::is_mark;
-use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{PollFrom, Record, Verify};
+use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{PollFrom, Record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 
 /// The number of destination topics that are marked as copies.
-pub(super) fn count_marked(config: &Config, source: &MirrorPlan) -> Result<usize, ReadError> {
-    let marked = in_parallel(config, source, &source.topics, async |clusters, topic| {
-        Ok(marks(&mut clusters.down, &topic.downstream).await?.len().min(1))
-    });
-    marked.into_iter().sum()
+pub(super) async fn count_marked(
+    down: &AdminClient,
+    topics: &BTreeSet<TopicPlan>,
+) -> Result<usize, AdminError> {
+    let marks = try_side_by_side(topics, async |topic| marks(down, &topic.downstream).await);
+    Ok(marks.await?.iter().filter(|marks| !marks.is_empty()).count())
 }
 
 /// Makes originals of the destination topics. Returns how many had marks.
-pub(super) fn remove_marks(config: &Config, source: &MirrorPlan) -> Result<usize, ReadError> {
-    let marked = in_parallel(config, source, &source.topics, async |clusters, plan| {
-        let (down, name) = (&mut clusters.down, &plan.downstream);
+pub(super) async fn remove_marks(
+    down: &AdminClient,
+    topics: &BTreeSet<TopicPlan>,
+) -> Result<usize, AdminError> {
+    let marked = try_side_by_side(topics, async |TopicPlan { downstream: name, .. }| {
         let found = marks(down, name).await?;
         for group in &found {
             let TopicName { stream, topic } = name.clone();
@@ -38,27 +45,27 @@ pub(super) fn remove_marks(config: &Config, source: &MirrorPlan) -> Result<usize
         }
         Ok(found.len().min(1))
     });
-    marked.into_iter().sum()
+    Ok(marked.await?.into_iter().sum())
 }
 
-async fn marks(down: &mut Cluster, name: &TopicName) -> Result<Vec<String>, ReadError> {
-    let TopicName { stream, topic } = name.clone();
-    let groups = match down.call(&Call::Groups { stream, topic }).await {
-        Ok(Answer::Groups(groups)) => groups,
-        Ok(_) | Err(ReadError::NotFound(_)) => Vec::new(),
-        Err(error) => return Err(error),
+async fn marks(down: &AdminClient, name: &TopicName) -> Result<Vec<String>, AdminError> {
+    let groups = match down.groups(name).await {
+        Err(error) if error.is_not_found() => Vec::new(),
+        groups => groups?,
     };
     Ok(groups.into_iter().map(|group| group.name).filter(|name| is_mark(name)).collect())
 }
 
 /// Without upstream, compares the last copy in each partition with its saved fingerprint, and
 /// looks for messages after it.
-pub(super) fn compare_last(config: &Config, source: &MirrorPlan, saved: &Saved) -> Verified {
+pub(super) async fn compare_last(
+    down: &AdminClient,
+    source: &MirrorPlan,
+    saved: &Saved,
+) -> Verified {
     let topics = source.topics.iter().filter_map(|topic| saved.get(topic));
     let entries: Vec<&FeedState> = topics.flat_map(|entries| entries.values()).collect();
-    let verdicts = in_parallel(config, source, &entries, async |clusters, entry| {
-        last_copy(&mut clusters.down, entry).await
-    });
+    let verdicts = each_side_by_side(&entries, async |entry| last_copy(down, entry).await).await;
     let outcomes = entries.iter().zip(verdicts).map(|(entry, verdict)| {
         let verdict = verdict.unwrap_or_else(|error| Verdict::Failed(error.to_string()));
         Outcome::of_entry(entry, verdict)
@@ -71,22 +78,21 @@ pub(super) fn compare_last(config: &Config, source: &MirrorPlan, saved: &Saved) 
     }
 }
 
-async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, ReadError> {
+async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<Verdict, AdminError> {
     let FeedState { downstream: name, partition, .. } = entry;
-    let info = down.describe(name).await?;
+    let info = down.topic(name).await?;
     let Some(info) = info.filter(|info| info.created_at == entry.downstream_created_at) else {
         let why = "the destination topic was deleted or recreated".to_owned();
         return Ok(Verdict::Different(Difference::of_topic(why)));
     };
-    down.go_to(name, *partition, info.created_at).await?;
-    if let Some(surplus) = surplus(down, entry).await? {
+    let log = down.partition(name, *partition, &info).await?;
+    if let Some(surplus) = surplus(&log, entry).await? {
         return Ok(Verdict::Different(surplus));
     }
     let place = entry.last.and_then(|last| Some((last, entry.map().downstream(last.offset)?)));
     let Some((last, at)) = place else { return Ok(Verdict::NothingToCompare) };
-    let polled = down.poll(name, *partition, PollFrom::Offset(at), 1).await?;
-    let records = polled.scan(Verify::FramingOnly);
-    let records = records.map_err(|why| ReadError::Refused(why.to_string()))?;
+    let polled = log.poll(PollFrom::Offset(at), 1).await?;
+    let records = log.records(&polled)?;
     let differ = |field, why: &str| {
         Verdict::Different(Difference::at(last.offset, at, field, format!("the destination {why}")))
     };
@@ -102,15 +108,16 @@ async fn last_copy(down: &mut Cluster, entry: &FeedState) -> Result<Verdict, Rea
 }
 
 /// The messages that follow the saved copy, if there are any.
-async fn surplus(down: &mut Cluster, entry: &FeedState) -> Result<Option<Difference>, ReadError> {
-    let FeedState { downstream: name, partition, position, .. } = entry;
-    let Some(next) = entry.map().downstream(*position) else { return Ok(None) };
-    let polled = down.poll(name, *partition, PollFrom::Offset(next), 1).await?;
-    let records = polled.scan(Verify::FramingOnly);
-    let records = records.map_err(|why| ReadError::Refused(why.to_string()))?;
+async fn surplus(
+    log: &PartitionClient<'_>,
+    entry: &FeedState,
+) -> Result<Option<Difference>, AdminError> {
+    let Some(next) = entry.map().downstream(entry.position) else { return Ok(None) };
+    let polled = log.poll(PollFrom::Offset(next), 1).await?;
+    let records = log.records(&polled)?;
     let mut offsets = records.iter().flat_map(Record::messages).map(|message| message.offset);
     let Some(first) = offsets.find(|offset| *offset >= next) else { return Ok(None) };
-    let last = down.end(name, *partition).await?.saturating_sub(1).max(first);
+    let last = log.log_end().await?.saturating_sub(1).max(first);
     let detail = format!(
         "the messages up to offset {last} follow the saved copy: they are another writer's, or \
          copies whose position was not saved"

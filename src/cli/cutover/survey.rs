@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::batch::TopicName;
-use crate::cli::clusters::{Cluster, ReadError, in_parallel};
+use crate::cli::clusters::Clusters;
+use crate::cli::topics;
 use crate::cli::verify::{self, Saved};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::PollFrom;
@@ -31,16 +33,26 @@ pub(super) struct Survey {
 
 impl Survey {
     /// Asks upstream itself, because the daemon's lag lacks the topics that it has not found yet.
-    pub fn read(config: &Config, source: &MirrorPlan, saved: &Saved) -> Result<Survey, ReadError> {
-        let found = verify::discover(config, source)?;
-        let topics = found.plan.topics;
-        let read = in_parallel(config, source, &topics, async |clusters, topic| {
-            read_topic(&mut clusters.up, &topic.upstream, saved.get(topic)).await
+    pub async fn read(
+        config: &Config,
+        source: &MirrorPlan,
+        clusters: &Clusters,
+        saved: &Saved,
+    ) -> Result<Survey, AdminError> {
+        let found = topics::discover(config, source, clusters).await?;
+        let (topics, up) = (found.plan.topics, &clusters.up);
+        let infos =
+            try_side_by_side(&topics, async |topic| up.topic(&topic.upstream).await).await?;
+        let existing =
+            topics.iter().zip(&infos).filter_map(|(topic, info)| Some((topic, info.as_ref()?)));
+        let all = existing
+            .flat_map(|(topic, info)| (0..info.partitions_count).map(move |id| (topic, info, id)));
+        let partitions = try_side_by_side(all, async |(topic, info, id)| {
+            let log = up.partition(&topic.upstream, id, info).await?;
+            let entry = saved.get(topic).and_then(|entries| entries.get(&id));
+            Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
         });
-        let mut partitions = BTreeMap::new();
-        for (topic, progress) in topics.iter().zip(read) {
-            partitions.extend((0..).map(|id| (topic.upstream.clone(), id)).zip(progress?));
-        }
+        let partitions = partitions.await?.into_iter().collect();
         let refused = found.refused.iter().map(verify::refusal_text).collect();
         Ok(Survey { topics, refused, partitions })
     }
@@ -74,29 +86,22 @@ impl Survey {
     }
 }
 
-async fn read_topic(
-    up: &mut Cluster,
-    topic: &TopicName,
-    entries: Option<&BTreeMap<u32, FeedState>>,
-) -> Result<Vec<Progress>, ReadError> {
-    let Some(info) = up.describe(topic).await? else { return Ok(Vec::new()) };
-    let (created_at, mut all) = (info.created_at, Vec::new());
-    for partition in 0..info.partitions_count {
-        up.go_to(topic, partition, created_at).await?;
-        let end = up.end(topic, partition).await?;
-        let entry = entries.and_then(|entries| entries.get(&partition));
-        let entry = entry.filter(|entry| entry.upstream_created_at == created_at);
-        let position = entry.map(|entry| entry.position);
-        let is_copied = match position {
-            // After a crash, a server may report an end whose messages it has lost.
-            Some(position) if position < end => {
-                up.poll(topic, partition, PollFrom::Offset(position), 1).await?.count == 0
-            }
-            _ => position.is_some(),
-        };
-        all.push(Progress { created_at, end, position, is_copied });
-    }
-    Ok(all)
+async fn read_progress(
+    log: &PartitionClient<'_>,
+    created_at: u64,
+    entry: Option<&FeedState>,
+) -> Result<Progress, AdminError> {
+    let end = log.log_end().await?;
+    let entry = entry.filter(|entry| entry.upstream_created_at == created_at);
+    let position = entry.map(|entry| entry.position);
+    let is_copied = match position {
+        // After a crash, a server may report an end whose messages it has lost.
+        Some(position) if position < end => {
+            log.poll(PollFrom::Offset(position), 1).await?.count == 0
+        }
+        _ => position.is_some(),
+    };
+    Ok(Progress { created_at, end, position, is_copied })
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use super::mirror::Mirror;
 use super::summary::few;
 use super::{CutoverArgs, Failure};
 use crate::batch::{Direction, TopicName};
+use crate::cli::clusters::with_clusters;
 use crate::cli::{Exit, report, topics, verify};
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
@@ -74,7 +75,10 @@ fn find(config: &Config, source: &MirrorPlan, names: &[String]) -> Result<Vec<To
     let (files, _) = verify::read_state(config, &source.key)?;
     let mut all = BTreeSet::from_iter(topics::saved(config, source, &files).topics);
     if !names.iter().all(|name| all.iter().any(|it| it.upstream.to_string() == *name)) {
-        all.extend(verify::discover(config, source).map_err(super::peer)?.plan.topics);
+        let found = with_clusters(config, source, async |both| {
+            topics::discover(config, source, both).await
+        });
+        all.extend(found.map_err(super::peer)?.plan.topics);
     }
     let one = |name: &str| {
         let mut found = all.iter().filter(|it| it.upstream.to_string() == name);

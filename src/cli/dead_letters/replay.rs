@@ -13,8 +13,8 @@ use serde_json::json;
 use super::progress::{self, Progress, Sending, digest};
 use super::reader::{POLL_COUNT, Reader, read_from};
 use super::{Output, Target, peer};
+use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
-use crate::cli::clusters::Cluster;
 use crate::cli::saved_state::Failure;
 use crate::cli::{Exit, report};
 use crate::config::{DeliveryPlan, RequireDurable};
@@ -31,7 +31,7 @@ use crate::time::Millis;
 type Groups<'a> = BTreeMap<(TopicName, u32), Vec<MessageView<'a>>>;
 
 struct Replay<'r> {
-    cluster: &'r mut Cluster,
+    cluster: &'r AdminClient,
     target: &'r Target,
     plan: &'r DeliveryPlan,
     is_dry: bool,
@@ -44,7 +44,7 @@ struct Replay<'r> {
 }
 
 pub(super) async fn run(
-    cluster: &mut Cluster,
+    cluster: &AdminClient,
     target: &Target,
     is_dry: bool,
 ) -> Result<Output, Failure> {
@@ -95,18 +95,17 @@ impl Replay<'_> {
     async fn has_arrived(&mut self, sending: &Sending) -> Result<bool, Failure> {
         let (topic, partition) =
             (TopicName::new(&sending.stream, &sending.topic), sending.partition);
-        let info = self.cluster.describe(&topic).await.map_err(peer)?;
+        let info = self.cluster.topic(&topic).await.map_err(peer)?;
         let Some(info) = info.filter(|it| partition < it.partitions_count) else {
             return Ok(false);
         };
-        self.cluster.go_to(&topic, partition, info.created_at).await.map_err(peer)?;
-        let (mut from, end) =
-            (sending.end, self.cluster.end(&topic, partition).await.map_err(peer)?);
+        let log = self.cluster.partition(&topic, partition, &info).await.map_err(peer)?;
+        let (mut from, end) = (sending.end, log.log_end().await.map_err(peer)?);
         // The source may have sent one of the messages again, so each of them must be there.
         let mut missing: BTreeSet<u64> =
             sending.letters.iter().map(|(_, digest)| *digest).collect();
         while from < end && !missing.is_empty() {
-            let records = read_from(self.cluster, &topic, partition, (from, POLL_COUNT)).await;
+            let records = read_from(&log, from, POLL_COUNT).await;
             let records = records.map_err(peer)?;
             for message in records.iter().flat_map(Record::messages) {
                 missing.remove(&digest(&message));
@@ -184,7 +183,7 @@ impl Replay<'_> {
     /// Finds a topic, or creates it as the source would. A dry run assumes that it could.
     async fn look_up(&mut self, topic: &TopicName) -> Result<Result<TopicFacts, String>, Failure> {
         let (plan, defaults) = (self.plan, &self.plan.routing.topic_defaults);
-        let facts = match self.cluster.describe(topic).await.map_err(peer)? {
+        let facts = match self.cluster.topic(topic).await.map_err(peer)? {
             Some(info) => TopicFacts {
                 partitions: info.partitions_count,
                 created_at: info.created_at,
@@ -206,7 +205,8 @@ impl Replay<'_> {
                         catalogue: catalogue.as_ref(),
                     };
                     let request = ensure.request_with(Millis(0), &recipe, plan.segment_size);
-                    let reply = self.cluster.ask(&request).await.map_err(peer)?;
+                    let reply = or_refusal(self.cluster.ask(request).await).map_err(peer)?;
+                    let reply = reply.map_err(|error| crate::fanout::Failure::Refused(error.code));
                     match ensure.answer(Millis(0), &recipe, reply) {
                         Outcome::Next => {}
                         Outcome::Catalogue(known) => catalogue = Some(known),
@@ -239,19 +239,20 @@ impl Replay<'_> {
         let record = build_record(&messages.collect::<Vec<_>>());
         let record = record.map_err(|why| (Exit::Findings, why.to_string()))?;
         let created_at = self.topics[to].as_ref().map_or(0, |facts| facts.created_at);
-        self.cluster.go_to(to, partition, created_at).await.map_err(peer)?;
+        let log =
+            self.cluster.partition_created_at(to, partition, created_at).await.map_err(peer)?;
         let sending = Sending {
             stream: to.stream.to_string(),
             topic: to.topic.to_string(),
             partition,
-            end: self.cluster.end(to, partition).await.map_err(peer)?,
+            end: log.log_end().await.map_err(peer)?,
             from: (self.progress.selected().to_owned(), from),
             letters: batch.iter().map(|it| (it.offset, digest(it))).collect(),
             last_digest,
         };
         self.progress.sending = Some(sending.clone());
         self.progress.save(self.target)?;
-        let sent = self.cluster.send(to, partition, record).await;
+        let sent = log.send(record).await;
         sent.map_err(|why| (Exit::Peer, format!("sending to {to}: {why}")))?;
         self.progress.sending = None;
         self.progress.add(sending);

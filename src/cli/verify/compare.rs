@@ -1,31 +1,37 @@
-//! Compares one partition with its copy. It decides which polls to make and does no I/O.
+//! Compares one partition with its copy.
 //!
 //! ```text
-//! Ends ─▶ Messages ─▶ Boundary ─▶ Messages of the next span … ─▶ Boundary ─▶ Unsaved
+//! ends ─▶ messages ─▶ boundary ─▶ messages of the next span … ─▶ boundary ─▶ unsaved copies
 //!           ▲   │ a side lacks the message
 //!           │   ▼
-//!          Starts: has retention removed it?
+//!          starts: has retention removed it?
 //! ```
 //!
-//! Every step polls both sides. The next polls follow from the offsets in the replies alone, so
-//! they can be in flight while the content of those replies is compared.
+//! Every step polls both sides. The polls for messages follow from the offsets alone, so several
+//! are in flight while the replies to the earlier ones are compared.
 
+mod logs;
 #[cfg(test)]
 mod tests;
 
 use std::ops::AddAssign;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use serde::Serialize;
 
-use super::difference::{Aligned, Compared, Difference, Field};
+use self::logs::{LogReader, Page, Pages};
+pub(super) use self::logs::{Logs, ReplyMemory};
+use super::difference::{Aligned, Difference, Field};
 use super::spans::{Sampler, Span};
-use crate::iggy_wire::{MessageView, PollFrom, Polled, Record, Verify};
-use crate::ingest::history::{end_of_last_poll, fingerprint};
+use crate::admin_client::AdminError;
+use crate::iggy_wire::PollFrom;
+use crate::ingest::history::fingerprint;
 use crate::ingest::iggy::COUNT_MOST;
 use crate::statefile::FeedState;
 
-/// The size that a reply should have.
-pub(super) const POLL_BYTES: u64 = 4 << 20;
+/// The most polls of one partition that wait for their turn or their reply.
+const MAX_READ_AHEAD: usize = 16;
 
 /// What became of the upstream offsets of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -68,7 +74,7 @@ pub(super) struct Options {
     /// The share of the messages to compare, above 0 and at most 1.
     pub share: f64,
     pub seed: u64,
-    /// The mean size of a message, for the first poll.
+    /// The mean size of a message, for the first poll, or 0 if it is not known.
     pub message_bytes: u64,
     /// Whether the options of each topic let retention have removed messages.
     pub upstream_expires: bool,
@@ -77,282 +83,218 @@ pub(super) struct Options {
     pub destination_has_expiry: bool,
 }
 
-/// One poll of each side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Polls {
-    pub upstream: PollFrom,
-    pub destination: PollFrom,
-    pub count: u32,
+/// Why a comparison ends early.
+enum ComparisonEnd {
+    Different(Difference),
+    Failed(AdminError),
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Stage {
-    Ends,
-    /// Where upstream begins, for [`Tally::before_start`].
-    FirstMessage,
-    Messages,
-    /// Where the logs begin, because a side has not returned the message at the cursor.
-    Starts {
-        has_original: bool,
-        has_copy: bool,
-    },
-    /// The offsets after a span, which must be unused or recorded as a gap.
-    Boundary,
-    /// The destination's last message, which lies above the saved position. Any foreign message
-    /// before it would have shifted it.
-    Unsaved {
-        upstream: u64,
-    },
-    Done,
-}
-
-/// A reply whose framing is checked.
-struct Page {
-    records: Vec<Record>,
-    /// The offset after the last message, or the end of the log if there is none.
-    end: u64,
-}
-
-impl Page {
-    fn new(side: &str, from: PollFrom, polled: &Polled) -> Result<Page, String> {
-        let records = polled.scan(Verify::FramingOnly).map_err(|why| format!("{side}: {why}"))?;
-        let page = Page { end: end_of_last_poll(polled, &records), records };
-        match (from, page.first()) {
-            (PollFrom::Offset(asked), Some(got)) if got < asked => {
-                Err(format!("{side}: asked for offset {asked}, got {got}"))
-            }
-            _ => Ok(page),
-        }
-    }
-
-    fn first(&self) -> Option<u64> {
-        self.records.first().map(Record::first_offset)
-    }
-
-    fn message(&self) -> Option<MessageView<'_>> {
-        self.records.first()?.messages().next()
-    }
-
-    /// In a poll of the first message, where the log begins.
-    fn start(&self) -> u64 {
-        self.first().unwrap_or(self.end)
-    }
-
-    /// The number of consecutive messages from `from` on.
-    fn run_from(&self, from: u64) -> u64 {
-        let mut next = from;
-        for record in &self.records {
-            if record.first_offset() != next {
-                break;
-            }
-            next = record.next_offset();
-        }
-        next - from
+impl From<AdminError> for ComparisonEnd {
+    fn from(error: AdminError) -> ComparisonEnd {
+        ComparisonEnd::Failed(error)
     }
 }
 
-#[derive(Debug)]
-pub(super) struct Comparison<'a> {
+/// Which sides have not returned the message at the cursor.
+#[derive(Clone, Copy)]
+struct Lacking {
+    original: bool,
+    copy: bool,
+}
+
+pub(super) struct Comparison<'a, L> {
+    logs: &'a Logs<'a, L>,
     entry: &'a FeedState,
     options: Options,
     /// The spans after the current one, the next one last.
     later: Vec<Span>,
     span: Span,
     sampler: Sampler,
-    stage: Stage,
     /// The next upstream offset to compare, and the end of its block.
     cursor: u64,
     block_end: u64,
-    count: u64,
+    /// The expected size of the next messages, or 0 if it is not known.
+    message_bytes: u64,
     /// The offset of a missing message. It is polled a second time before it is reported.
     missed: Option<u64>,
     /// The end of each log when the comparison began.
-    ends: (u64, u64),
+    upstream_end: u64,
+    destination_end: u64,
     tally: Tally,
-    difference: Option<Difference>,
+    /// The offsets that were reported as progress.
+    reported: u64,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a, L: LogReader> Comparison<'a, L> {
     /// `None` if the entry has no offset map.
-    pub fn new(entry: &'a FeedState, options: Options) -> Option<Comparison<'a>> {
+    pub fn new(logs: &'a Logs<'a, L>, entry: &'a FeedState, options: Options) -> Option<Self> {
         let mut later = Span::all(entry);
         later.reverse();
         let wanted = |span: &Span| span.to.saturating_sub(span.from.max(options.from));
         let sampler = Sampler::new(options.share, later.iter().map(wanted).sum(), options.seed);
         let span = later.pop()?;
         Some(Comparison {
+            logs,
             entry,
             options,
             later,
             span,
             sampler,
-            stage: Stage::Ends,
             cursor: span.from,
             block_end: span.from,
-            count: fitting(1, options.message_bytes),
+            message_bytes: options.message_bytes,
             missed: None,
-            ends: (0, 0),
+            upstream_end: 0,
+            destination_end: 0,
             tally: Tally::default(),
-            difference: None,
+            reported: 0,
         })
     }
 
-    /// The polls to make next; `None` once the comparison has ended.
-    pub fn polls(&self) -> Option<Polls> {
-        let both = |from| (from, from);
-        let pair = |up, down| (PollFrom::Offset(up), PollFrom::Offset(down));
-        let ((upstream, destination), count) = match self.stage {
-            Stage::Ends => (both(PollFrom::Last), 1),
-            Stage::FirstMessage | Stage::Starts { .. } => (both(PollFrom::First), 1),
-            Stage::Messages => (
-                pair(self.cursor, self.span.downstream(self.cursor)),
-                self.count.min(self.block_end - self.cursor),
-            ),
-            Stage::Boundary => (pair(self.after_gaps(), self.span.downstream(self.span.to)), 1),
-            Stage::Unsaved { upstream } => (pair(upstream, self.ends.1 - 1), 1),
-            Stage::Done => return None,
-        };
-        Some(Polls { upstream, destination, count: u32::try_from(count).unwrap_or(COUNT_MOST) })
-    }
-
-    /// The upstream offset, the destination offset and the count of [`Comparison::polls`] and of
-    /// the polls that follow if every reply is whole. Empty unless messages are being compared.
-    pub fn forecast(&self) -> impl Iterator<Item = (u64, u64, u32)> + use<> {
-        let (count, cursor, copy) = (self.count, self.cursor, self.span.downstream(self.cursor));
-        let left = if matches!(self.stage, Stage::Messages) { self.block_end - cursor } else { 0 };
-        (0..left.div_ceil(count)).map(move |number| {
-            let done = number * count;
-            (
-                cursor + done,
-                copy + done,
-                u32::try_from(count.min(left - done)).unwrap_or(COUNT_MOST),
-            )
-        })
-    }
-
-    /// Takes the replies to [`Comparison::polls`]. After an error the same polls are due again.
-    /// The result of comparing what is returned must be handled before the next replies.
-    pub fn handle_replies(
-        &mut self,
-        up: &Polled,
-        down: &Polled,
-    ) -> Result<Option<Aligned>, String> {
-        let Some(polls) = self.polls() else { return Ok(None) };
-        let originals = Page::new("upstream", polls.upstream, up)?;
-        let copies = Page::new("the destination", polls.destination, down)?;
-        match self.stage {
-            Stage::Ends => self.handle_ends(&originals, &copies),
-            Stage::FirstMessage => {
-                self.tally.before_start = self.span.from.saturating_sub(originals.start());
-                self.enter_span();
-            }
-            Stage::Messages => {
-                let fits = [up, down].map(|it| fitting(it.count.into(), it.body_len()));
-                return Ok(self.handle_messages(originals, copies, fits[0].min(fits[1])));
-            }
-            Stage::Starts { has_original, has_copy } => {
-                let starts = [(has_original, &originals), (has_copy, &copies)];
-                self.handle_starts(starts.map(|(has, page)| (!has).then(|| page.start())));
-            }
-            Stage::Boundary => self.handle_boundary(&originals, &copies),
-            Stage::Unsaved { upstream } => self.handle_unsaved(upstream, &originals, &copies),
-            Stage::Done => {}
-        }
-        Ok(None)
-    }
-
-    pub fn handle_compared(&mut self, compared: Compared) {
-        self.tally.compared += compared.messages;
-        self.tally.compared_bytes += compared.bytes;
-        if let Some(difference) = compared.difference {
-            self.differ(difference);
+    /// Compares up to the first difference. `progress` gets the numbers of offsets below the saved
+    /// position that are dealt with.
+    pub async fn run(
+        mut self,
+        progress: &dyn Fn(u64),
+    ) -> Result<(Tally, Option<Difference>), AdminError> {
+        let ended = self.compare(progress).await;
+        self.report(progress);
+        match ended {
+            Ok(()) => Ok((self.tally, None)),
+            Err(ComparisonEnd::Different(difference)) => Ok((self.tally, Some(difference))),
+            Err(ComparisonEnd::Failed(error)) => Err(error),
         }
     }
 
-    /// A reply to a poll of `count` messages was too large.
-    pub fn handle_too_large(&mut self, count: u32) {
-        self.count = u64::from(count / 4).max(1);
-    }
-
-    /// The offsets below the saved position that are dealt with.
-    pub fn progress(&self) -> u64 {
-        let Tally { compared, expired, sampled_out, before_since, .. } = self.tally;
-        compared + expired + sampled_out + before_since
-    }
-
-    pub fn finish(self) -> (Tally, Option<Difference>) {
-        (self.tally, self.difference)
-    }
-
-    fn differ(&mut self, difference: Difference) {
-        (self.stage, self.difference) = (Stage::Done, Some(difference));
-    }
-
-    fn differ_at_cursor(&mut self, field: Field, detail: String) {
-        self.differ(Difference::at(self.cursor, self.span.downstream(self.cursor), field, detail));
-    }
-
-    fn handle_ends(&mut self, originals: &Page, copies: &Page) {
-        self.ends = (originals.end, copies.end);
+    async fn compare(&mut self, progress: &dyn Fn(u64)) -> Result<(), ComparisonEnd> {
+        let Pages { originals, copies } = self.read_one(PollFrom::Last, PollFrom::Last).await?;
+        self.upstream_end = originals.end;
+        self.destination_end = copies.end;
         self.tally.not_yet_copied = originals.end.saturating_sub(self.entry.position);
-        match self.span.from {
-            0 => self.enter_span(),
-            _ => self.stage = Stage::FirstMessage,
+        if self.span.from > 0 {
+            let first = self.read_one(PollFrom::First, PollFrom::First).await?;
+            self.tally.before_start = self.span.from.saturating_sub(first.originals.start());
+        }
+        loop {
+            let from = self.options.from.clamp(self.span.from, self.span.to);
+            self.tally.before_since += from - self.span.from;
+            self.begin_block(from);
+            while self.cursor < self.span.to {
+                if let Some(lacking) = self.compare_block(progress).await? {
+                    self.explain(lacking).await?;
+                }
+            }
+            let after = [self.after_gaps(), self.span.downstream(self.span.to)];
+            let boundary = self.read_one(PollFrom::Offset(after[0]), PollFrom::Offset(after[1]));
+            let boundary = boundary.await?;
+            let Some(next) = self.later.pop() else {
+                return self.check_unsaved(boundary.copies.first()).await;
+            };
+            self.check_boundary(&boundary, next)?;
+            self.span = next;
         }
     }
 
-    fn enter_span(&mut self) {
-        let from = self.options.from.clamp(self.span.from, self.span.to);
-        self.tally.before_since += from - self.span.from;
-        self.begin_block(from);
+    async fn read_one(&self, original: PollFrom, copy: PollFrom) -> Result<Pages, AdminError> {
+        self.logs.read([original, copy], 1, self.message_bytes).await
+    }
+
+    fn report(&mut self, progress: &dyn Fn(u64)) {
+        let Tally { compared, expired, sampled_out, before_since, .. } = self.tally;
+        let done = compared + expired + sampled_out + before_since;
+        progress(done - std::mem::replace(&mut self.reported, done));
+    }
+
+    fn differ_at_cursor(&self, field: Field, detail: String) -> ComparisonEnd {
+        let copy = self.span.downstream(self.cursor);
+        ComparisonEnd::Different(Difference::at(self.cursor, copy, field, detail))
     }
 
     fn begin_block(&mut self, from: u64) {
-        (self.cursor, self.block_end) = (from, self.sampler.block_end(from, self.span.to));
-        self.stage = if from < self.span.to { Stage::Messages } else { Stage::Boundary };
+        self.cursor = from;
+        self.block_end = self.sampler.block_end(from, self.span.to);
     }
 
-    /// `fits` is the number of messages like these that make a reply of the right size.
-    fn handle_messages(&mut self, originals: Page, copies: Page, fits: u64) -> Option<Aligned> {
+    /// Compares from the cursor on, until the block ends or a reply is shorter than its poll. Each
+    /// whole reply allows one more poll in flight, so polls in vain at most double the traffic.
+    async fn compare_block(
+        &mut self,
+        progress: &dyn Fn(u64),
+    ) -> Result<Option<Lacking>, ComparisonEnd> {
+        let logs = self.logs;
+        let mut polls = FuturesOrdered::new();
+        let mut requested = self.cursor;
+        let mut depth = 1;
+        loop {
+            while polls.len() < depth && requested < self.block_end {
+                let fitting = logs.poll_bytes().checked_div(self.message_bytes).unwrap_or(1);
+                let count = fitting.clamp(1, COUNT_MOST.into()).min(self.block_end - requested);
+                let from = [requested, self.span.downstream(requested)].map(PollFrom::Offset);
+                let message_bytes = self.message_bytes;
+                polls.push_back(async move {
+                    let memory = logs.memory.reserve(count.saturating_mul(message_bytes)).await;
+                    (count, logs.read(from, count as u32, message_bytes).await, memory)
+                });
+                requested += count;
+            }
+            let Some((count, pages, _memory)) = polls.next().await else { break };
+            let expected = self.cursor + count;
+            let lacking = self.compare_pages(pages?, count)?;
+            self.report(progress);
+            if self.cursor < expected {
+                // The later replies do not continue at the cursor. They still occupy the link.
+                while polls.next().await.is_some() {}
+                return Ok(lacking);
+            }
+            depth = MAX_READ_AHEAD.min(depth + 1);
+        }
+        let next = self.sampler.next_block(self.cursor, self.span.to);
+        self.tally.sampled_out += next - self.cursor;
+        self.begin_block(next);
+        Ok(None)
+    }
+
+    /// Compares up to `most` messages at the cursor, and moves it past them.
+    fn compare_pages(&mut self, pages: Pages, most: u64) -> Result<Option<Lacking>, ComparisonEnd> {
+        let Pages { originals, copies } = pages;
         let up = originals.run_from(self.cursor);
         let down = copies.run_from(self.span.downstream(self.cursor));
-        let count = up.min(down).min(self.block_end - self.cursor);
+        let count = up.min(down).min(most);
         if count == 0 {
-            self.stage = Stage::Starts { has_original: up > 0, has_copy: down > 0 };
             // The saved fingerprint stands in for a last message that upstream no longer has.
             let saved =
-                self.entry.last.filter(|it| it.offset == self.cursor && up == 0 && down > 0);
-            let both = saved.map(|it| it.fingerprint).zip(copies.message());
+                self.entry.last.filter(|last| last.offset == self.cursor && up == 0 && down > 0);
+            let both = saved.map(|last| last.fingerprint).zip(copies.message());
             if let Some((saved, copy)) = both.filter(|(saved, copy)| *saved != fingerprint(copy)) {
                 let why = format!("it has {}, and the last copy had {saved}", fingerprint(&copy));
-                self.differ(Difference::foreign(copy.offset, &why));
+                return Err(ComparisonEnd::Different(Difference::foreign(copy.offset, &why)));
             }
-            return None;
+            return Ok(Some(Lacking { original: up == 0, copy: down == 0 }));
         }
-        // A steady count lets the next polls be made in advance.
-        if !(self.count - self.count / 4..=self.count + self.count / 2).contains(&fits) {
-            self.count = fits.min(self.count.saturating_mul(2));
-        }
+        // A few small messages must not make the next poll very large.
+        let seen = originals.message_bytes.max(copies.message_bytes);
+        self.message_bytes = seen.max(self.message_bytes / 2);
+        let compared =
+            Aligned { originals: originals.records, copies: copies.records, count }.compare();
+        self.tally.compared += compared.messages;
+        self.tally.compared_bytes += compared.bytes;
         self.cursor += count;
-        if self.cursor == self.block_end {
-            let next = self.sampler.next_block(self.cursor, self.span.to);
-            self.tally.sampled_out += next - self.cursor;
-            self.begin_block(next);
-        }
-        Some(Aligned { originals: originals.records, copies: copies.records, count })
+        compared.difference.map_or(Ok(None), |found| Err(ComparisonEnd::Different(found)))
     }
 
-    /// Each side that lacks the message at the cursor comes with the offset at which it begins.
-    fn handle_starts(&mut self, [up, down]: [Option<u64>; 2]) {
+    /// Reads where the logs begin, and passes over the messages that retention has removed.
+    async fn explain(&mut self, lacking: Lacking) -> Result<(), ComparisonEnd> {
         let Options { upstream_expires, destination_expires, .. } = self.options;
         let (span, cursor) = (self.span, self.cursor);
+        let Pages { originals, copies } = self.read_one(PollFrom::First, PollFrom::First).await?;
         // A log whose only message has expired cannot be told from an unused one.
-        let start = |start: u64, end: u64, expires: bool| match (start, end) {
+        let start = |page: &Page, end: u64, expires: bool| match (page.start(), end) {
             (0, 1) if expires => 1,
-            _ => start,
+            (start, _) => start,
         };
-        let up = up.map(|it| start(it, span.to, upstream_expires));
-        let down = down.map(|it| start(it, span.downstream(span.to), destination_expires));
+        let up = lacking.original.then(|| start(&originals, span.to, upstream_expires));
+        let down =
+            lacking.copy.then(|| start(&copies, span.downstream(span.to), destination_expires));
         // A retention that was raised since may have removed the message on both sides. That does
         // not explain it at a destination that keeps for ever what upstream lets expire.
         let was_raised = up.is_some_and(|start| start > cursor)
@@ -366,35 +308,38 @@ impl<'a> Comparison<'a> {
             let next = up.max(removed).unwrap_or(cursor);
             let next = next.min(span.to - 1).max(cursor + 1);
             self.tally.expired += next - cursor;
-            return self.begin_block(next);
+            self.begin_block(next);
+            return Ok(());
         }
         if self.missed.replace(cursor) != Some(cursor) {
-            self.stage = Stage::Messages;
+            Ok(())
         } else if lacks_copy {
-            let why = why_missing(span.downstream(cursor), down, self.ends.1);
+            let why = why_missing(span.downstream(cursor), down, self.destination_end);
             let detail = format!("the destination lacks the copy: {why}");
-            self.differ_at_cursor(Field::MissingCopy, detail);
+            Err(self.differ_at_cursor(Field::MissingCopy, detail))
         } else {
-            let why = why_missing(cursor, up, self.ends.0);
+            let why = why_missing(cursor, up, self.upstream_end);
             let detail = format!("upstream lacks the message that was copied: {why}");
-            self.differ_at_cursor(Field::MissingOriginal, detail);
+            Err(self.differ_at_cursor(Field::MissingOriginal, detail))
         }
     }
 
-    fn handle_boundary(&mut self, originals: &Page, copies: &Page) {
-        let Some(next) = self.later.pop() else { return self.look_above(copies.first()) };
-        if let Some(at) = originals.first().filter(|at| *at < next.from && !self.is_gap(*at)) {
+    /// The offsets between the current span and the `next` must be unused or recorded as a gap.
+    fn check_boundary(&self, boundary: &Pages, next: Span) -> Result<(), ComparisonEnd> {
+        let original = boundary.originals.first();
+        if let Some(at) = original.filter(|at| *at < next.from && !self.is_gap(*at)) {
             let detail = "the message was not copied, and no gap is recorded".to_owned();
             let difference = Difference::at(at, 0, Field::MissingCopy, detail);
-            return self.differ(Difference { destination_offset: None, ..difference });
+            let difference = Difference { destination_offset: None, ..difference };
+            return Err(ComparisonEnd::Different(difference));
         }
         let is_known = |at: &u64| self.entry.map().unshared().any(|only| only.contains(at));
-        let skipped = copies.first().filter(|at| *at < next.downstream(next.from));
+        let skipped = boundary.copies.first().filter(|at| *at < next.downstream(next.from));
         if let Some(at) = skipped.filter(|at| !is_known(at)) {
-            return self.differ(Difference::foreign(at, "it lies among offsets that were skipped"));
+            let why = "it lies among offsets that were skipped";
+            return Err(ComparisonEnd::Different(Difference::foreign(at, why)));
         }
-        self.span = next;
-        self.enter_span();
+        Ok(())
     }
 
     /// The first offset after the span that no gap record covers, or else the next span's first. A
@@ -417,36 +362,30 @@ impl<'a> Comparison<'a> {
             || (has_older && gaps.first().is_some_and(|oldest| offset < oldest.first))
     }
 
-    /// `first` is the destination's first message above the saved copy. A hole may lie between.
-    fn look_above(&mut self, first: Option<u64>) {
+    /// Compares the destination's last message if it lies above the saved position. Any foreign
+    /// message before it would have shifted it. `first` is the destination's first message above
+    /// the saved copy; a hole may lie between.
+    async fn check_unsaved(&self, first: Option<u64>) -> Result<(), ComparisonEnd> {
         let end = self.span.downstream(self.span.to);
-        let above = first.and_then(|first| self.ends.1.checked_sub(first + 1));
+        let above = first.and_then(|first| self.destination_end.checked_sub(first + 1));
         let upstream = above.and_then(|above| self.entry.map().upstream(end.saturating_add(above)));
-        self.stage = upstream.map_or(Stage::Done, |upstream| Stage::Unsaved { upstream });
-    }
-
-    fn handle_unsaved(&mut self, upstream: u64, originals: &Page, copies: &Page) {
-        self.stage = Stage::Done;
-        let Some(copy) = copies.message().filter(|it| it.offset + 1 == self.ends.1) else { return };
+        let Some(upstream) = upstream else { return Ok(()) };
+        let last = self.destination_end - 1;
+        let Pages { originals, copies } =
+            self.read_one(PollFrom::Offset(upstream), PollFrom::Offset(last)).await?;
+        let Some(copy) = copies.message().filter(|copy| copy.offset == last) else { return Ok(()) };
         let why = match originals.message() {
             Some(original) if original.offset == upstream => {
-                Difference::between(&original, &copy).map(|it| it.detail)
+                Difference::between(&original, &copy).map(|difference| difference.detail)
             }
             None if originals.end <= upstream => Some("upstream has no message for it".to_owned()),
             _ => None,
         };
-        if let Some(why) = why {
-            let end = self.span.downstream(self.span.to);
-            let why = format!("the saved copy ends before offset {end}, and {why}");
-            let difference = Difference::foreign(copy.offset, &why);
-            self.differ(Difference { upstream_offset: Some(upstream), ..difference });
-        }
+        let Some(why) = why else { return Ok(()) };
+        let why = format!("the saved copy ends before offset {end}, and {why}");
+        let difference = Difference::foreign(copy.offset, &why);
+        Err(ComparisonEnd::Different(Difference { upstream_offset: Some(upstream), ..difference }))
     }
-}
-
-/// How many messages fit a poll, if `messages` of them take `bytes`.
-fn fitting(messages: u64, bytes: u64) -> u64 {
-    (POLL_BYTES.saturating_mul(messages) / bytes.max(1)).clamp(1, COUNT_MOST.into())
 }
 
 fn why_missing(offset: u64, start: Option<u64>, end: u64) -> String {

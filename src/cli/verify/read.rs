@@ -1,25 +1,25 @@
-//! Performs the polls of the comparisons of one source, and identifies its topics.
+//! Runs the comparisons of one source side by side, and identifies its topics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use tokio::sync::OnceCell;
 
-use super::compare::{Comparison, Options, Polls, Tally};
-use super::difference::{Aligned, Difference};
+use super::compare::{Comparison, Logs, Options, ReplyMemory, Tally};
+use super::difference::Difference;
 use super::outcome::{Outcome, Verdict};
 use super::spans::Span;
+use crate::admin_client::{
+    AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
+};
 use crate::batch::TopicName;
-use crate::cli::clusters::{Cluster, Clusters, ReadError, TRIES, WORKERS, in_parallel};
+use crate::cli::clusters::Clusters;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
-use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
-
-/// The most polls in flight to one cluster, of all workers together.
-const POLLS_AT_ONCE: usize = 16;
 
 /// The part of each partition to compare.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ pub(in crate::cli) enum Start {
 /// The saved entries of each topic, by partition.
 pub(in crate::cli) type Saved = BTreeMap<TopicPlan, BTreeMap<u32, FeedState>>;
 
-/// What one worker does at a time.
+/// A part of the work that is independent of the others.
 #[derive(Clone, Copy)]
 pub(super) enum Job<'a> {
     Compare(&'a FeedState),
@@ -54,6 +54,14 @@ impl<'a> Job<'a> {
         let entries = saved.get(topic);
         let compared = entries.into_iter().flat_map(BTreeMap::values).map(Job::Compare);
         compared.chain([Job::Unsaved(topic, entries)])
+    }
+
+    /// The upstream topic and its copy.
+    fn topics(&self) -> [&'a TopicName; 2] {
+        match *self {
+            Job::Compare(entry) => [&entry.upstream, &entry.downstream],
+            Job::Unsaved(topic, _) => [&topic.upstream, &topic.downstream],
+        }
     }
 
     /// The offsets that it advances the progress bar by.
@@ -72,62 +80,78 @@ impl<'a> Job<'a> {
     }
 }
 
+/// The lookups of a topic and its copy.
+struct TopicInfos {
+    original: Option<TopicInfo>,
+    copy: Option<TopicInfo>,
+}
+
 pub(super) struct Reader<'a> {
     pub config: &'a Config,
     pub source: &'a MirrorPlan,
+    pub clusters: &'a Clusters,
     pub scope: Scope,
     pub bar: &'a ProgressBar,
 }
 
 impl Reader<'_> {
-    pub fn run(&self, jobs: &[Job<'_>]) -> Vec<Outcome> {
+    pub async fn run(&self, jobs: &[Job<'_>]) -> Vec<Outcome> {
         self.bar.inc_length(jobs.iter().map(Job::offsets).fold(0, u64::saturating_add));
-        let compared = jobs.iter().filter(|job| matches!(job, Job::Compare(_))).count();
-        let depth = POLLS_AT_ONCE / compared.clamp(1, WORKERS);
-        let results =
-            in_parallel(self.config, self.source, jobs, async |clusters, job| match job {
-                Job::Compare(entry) => Ok(vec![self.partition(clusters, entry, depth).await?]),
-                Job::Unsaved(topic, entries) => unsaved(clusters, topic, *entries).await,
-            });
+        let memory = ReplyMemory::new();
+        // The first job of a topic looks it up for all of them.
+        let lookups: BTreeMap<_, _> =
+            jobs.iter().map(|job| (job.topics(), OnceCell::new())).collect();
+        let results = each_side_by_side(jobs, async |job| {
+            let lookup = lookups[&job.topics()].get_or_init(|| self.look_up(job.topics())).await;
+            let infos = lookup.as_ref().map_err(AdminError::clone)?;
+            match job {
+                Job::Compare(entry) => Ok(vec![self.partition(entry, infos, &memory).await?]),
+                Job::Unsaved(topic, entries) => self.unsaved(topic, *entries, infos).await,
+            }
+        });
+        let results = results.await;
         let outcomes = jobs.iter().zip(results).flat_map(|(job, result)| {
             result.unwrap_or_else(|error| vec![job.outcome(Verdict::Failed(error.to_string()))])
         });
         outcomes.collect()
     }
 
+    async fn look_up(&self, [original, copy]: [&TopicName; 2]) -> Result<TopicInfos, AdminError> {
+        let Clusters { up, down } = self.clusters;
+        let (original, copy) = monoio::join!(up.topic(original), down.topic(copy));
+        Ok(TopicInfos { original: original?, copy: copy? })
+    }
+
     async fn partition(
         &self,
-        clusters: &mut Clusters,
         entry: &FeedState,
-        depth: usize,
-    ) -> Result<Outcome, ReadError> {
+        infos: &TopicInfos,
+        memory: &ReplyMemory,
+    ) -> Result<Outcome, AdminError> {
         let FeedState { upstream, downstream, partition, .. } = entry;
-        let Clusters { up, down } = clusters;
-        let (original, copy) = monoio::join!(up.describe(upstream), down.describe(downstream));
-        let (original, copy) = (original?, copy?);
-        let (original, copy) = match identify(entry, original.as_deref(), copy.as_deref()) {
+        let Clusters { up, down } = self.clusters;
+        let (original, copy) = match identify(entry, infos.original.as_ref(), infos.copy.as_ref()) {
             Ok(both) => both,
             Err(verdict) => return Ok(Outcome::of_entry(entry, verdict)),
         };
-        let (there, here) = monoio::join!(
-            up.go_to(upstream, *partition, original.created_at),
-            down.go_to(downstream, *partition, copy.created_at)
+        let (originals, copies) = monoio::join!(
+            up.partition(upstream, *partition, original),
+            down.partition(downstream, *partition, copy)
         );
-        there.and(here)?;
+        let logs = Logs { originals: &originals?, copies: &copies?, memory };
         let options = Options {
-            from: self.first_offset(up, entry).await?,
+            from: self.first_offset(logs.originals, entry).await?,
             share: self.scope.share,
             seed: fastrand::u64(..),
-            message_bytes: original.size.checked_div(original.messages_count).unwrap_or(u64::MAX),
+            message_bytes: original.size.checked_div(original.messages_count).unwrap_or(0),
             upstream_expires: original.may_have_trimmed(*partition, wall()),
             destination_expires: copy.may_have_trimmed(*partition, wall()),
             destination_has_expiry: copy.may_have_removed(Duration::MAX),
         };
-        let Some(mut comparison) = Comparison::new(entry, options) else {
+        let Some(comparison) = Comparison::new(&logs, entry, options) else {
             return Ok(Outcome::of_entry(entry, Verdict::NoState));
         };
-        self.compare(clusters, entry, &mut comparison, depth).await?;
-        let (mut tally, difference) = comparison.finish();
+        let (mut tally, difference) = comparison.run(&|offsets| self.bar.inc(offsets)).await?;
         let held = original.partition(*partition).map_or(0, |row| row.messages_count);
         tally.left_out = held.saturating_sub(tally.compared);
         let verdict = match difference {
@@ -138,70 +162,50 @@ impl Reader<'_> {
         Ok(Outcome { tally, ..Outcome::of_entry(entry, verdict) })
     }
 
-    async fn first_offset(&self, up: &mut Cluster, entry: &FeedState) -> Result<u64, ReadError> {
+    async fn first_offset(
+        &self,
+        originals: &PartitionClient<'_>,
+        entry: &FeedState,
+    ) -> Result<u64, AdminError> {
         match self.scope.start {
             Start::First => Ok(0),
             Start::Tail(offsets) => {
                 let end = entry.last.map_or(entry.position, |last| last.offset + 1);
                 Ok(end.saturating_sub(offsets))
             }
-            Start::Since(time) => {
-                let TopicName { stream, topic } = entry.upstream.clone();
-                let call = Call::FirstSince { stream, topic, partition: entry.partition, time };
-                match up.call(&call).await? {
-                    Answer::Offset(Some(offset)) => Ok(offset),
-                    _ => Ok(u64::MAX),
-                }
-            }
+            Start::Since(time) => Ok(originals.first_since(time).await?.unwrap_or(u64::MAX)),
         }
     }
 
-    /// Polls both sides at once, and meanwhile compares the replies before. A distant side has up
-    /// to `depth` polls in flight.
-    async fn compare(
+    /// The upstream partitions without an entry. Their copy has not begun, or its state is lost.
+    async fn unsaved(
         &self,
-        Clusters { up, down }: &mut Clusters,
-        entry: &FeedState,
-        comparison: &mut Comparison<'_>,
-        depth: usize,
-    ) -> Result<(), ReadError> {
-        let (mut waiting, mut shown, mut tries) = (None::<Aligned>, 0, 0);
-        while let Some(Polls { upstream, destination, count }) = comparison.polls() {
-            let earlier = waiting.take();
-            let forecast = comparison.forecast().take(depth);
-            let (ups, downs): (Vec<_>, Vec<_>) =
-                forecast.map(|(up, down, count)| ((up, count), (down, count))).unzip();
-            let poll = async |cluster: &mut Cluster, topic, from, polls: Vec<_>| match polls[..] {
-                [] => cluster.poll(topic, entry.partition, from, count).await,
-                _ => cluster.poll_ahead(topic, entry.partition, &polls).await,
-            };
-            let (originals, copies, compared) = monoio::join!(
-                poll(up, &entry.upstream, upstream, ups),
-                poll(down, &entry.downstream, destination, downs),
-                async move {
-                    // Tasks run in order, so the sockets have written both polls after this one.
-                    monoio::spawn(async {}).await;
-                    earlier.map(Aligned::compare).unwrap_or_default()
-                }
-            );
-            comparison.handle_compared(compared);
-            if comparison.polls().is_none() {
-                break;
+        topic: &TopicPlan,
+        entries: Option<&BTreeMap<u32, FeedState>>,
+        infos: &TopicInfos,
+    ) -> Result<Vec<Outcome>, AdminError> {
+        let Some(original) = &infos.original else {
+            let missing = || Outcome::new(topic, None, Verdict::UpstreamDeleted);
+            return Ok(entries.is_none().then(missing).into_iter().collect());
+        };
+        let is_unsaved = |id: &u32| entries.is_none_or(|entries| !entries.contains_key(id));
+        try_side_by_side((0..original.partitions_count).filter(is_unsaved), async |partition| {
+            let mut end = 0;
+            if let Some(copy) = infos.copy.as_ref().filter(|copy| partition < copy.partitions_count)
+            {
+                let copies = self.clusters.down.partition(&topic.downstream, partition, copy);
+                end = copies.await?.log_end().await?;
             }
-            match originals.and_then(|originals| Ok((originals, copies?))) {
-                Err(ReadError::TooLarge(_)) if count > 1 => comparison.handle_too_large(count),
-                Err(error) => return Err(error),
-                Ok((originals, copies)) => match comparison.handle_replies(&originals, &copies) {
-                    Ok(aligned) => (waiting, tries) = (aligned, 0),
-                    Err(why) if tries + 1 == TRIES => return Err(ReadError::Refused(why)),
-                    Err(_) => tries += 1,
+            let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
+            Ok(match end {
+                0 => Outcome {
+                    tally: Tally { not_yet_copied, left_out: not_yet_copied, ..Tally::default() },
+                    ..Outcome::new(topic, Some(partition), Verdict::NotStarted)
                 },
-            }
-            let before = std::mem::replace(&mut shown, comparison.progress());
-            self.bar.inc(shown - before);
-        }
-        assert!(waiting.is_none(), "a comparison ends after its last messages are compared");
-        Ok(())
+                _ => Outcome::new(topic, Some(partition), Verdict::NoState),
+            })
+        })
+        .await
     }
 }
 
@@ -230,35 +234,4 @@ fn identify<'a>(
     }
     let original = check("upstream", original, entry.upstream_created_at)?;
     Ok((original, check("destination", copy, entry.downstream_created_at)?))
-}
-
-/// The upstream partitions without an entry. Their copy has not begun, or its state is lost.
-async fn unsaved(
-    Clusters { up, down }: &mut Clusters,
-    topic: &TopicPlan,
-    entries: Option<&BTreeMap<u32, FeedState>>,
-) -> Result<Vec<Outcome>, ReadError> {
-    let Some(original) = up.describe(&topic.upstream).await? else {
-        let missing = || Outcome::new(topic, None, Verdict::UpstreamDeleted);
-        return Ok(entries.is_none().then(missing).into_iter().collect());
-    };
-    let mut outcomes = Vec::new();
-    let is_unsaved = |id: &u32| entries.is_none_or(|entries| !entries.contains_key(id));
-    for partition in (0..original.partitions_count).filter(is_unsaved) {
-        let mut end = 0;
-        let copy = down.describe(&topic.downstream).await?;
-        if let Some(copy) = copy.filter(|copy| partition < copy.partitions_count) {
-            down.go_to(&topic.downstream, partition, copy.created_at).await?;
-            end = down.end(&topic.downstream, partition).await?;
-        }
-        let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
-        outcomes.push(match end {
-            0 => Outcome {
-                tally: Tally { not_yet_copied, left_out: not_yet_copied, ..Tally::default() },
-                ..Outcome::new(topic, Some(partition), Verdict::NotStarted)
-            },
-            _ => Outcome::new(topic, Some(partition), Verdict::NoState),
-        });
-    }
-    Ok(outcomes)
 }

@@ -1,17 +1,17 @@
-//! Lists the upstream topics that a selection matches, one request at a time.
+//! Lists the upstream topics that a selection matches. The streams are listed side by side.
 //!
 //! A stream that a pattern names literally is listed in every pass. For the others, the list of
 //! streams shows which ones have changed their number of topics. A rename, or a deletion beside a
 //! creation, leaves that number as it was, so a pass also lists a few of the unchanged streams.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin, each_side_by_side};
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
-use crate::shard::event::{Failure, RequestError};
 use crate::status::reason::{self, Reason};
 
 /// How many of the streams that look unchanged one pass lists, those with the oldest list first.
@@ -20,17 +20,24 @@ const UNCHANGED_PER_PASS: usize = 16;
 /// Why a request of the listing has failed.
 pub(crate) type Problem = (Reason, String);
 
-pub(super) struct Listing {
-    pub selection: Selection,
+/// What is known of upstream's topics.
+#[derive(Clone)]
+pub(crate) struct Listing {
+    pub(super) selection: Selection,
     streams: BTreeMap<Arc<str>, Stream>,
-    /// The requests that are left of the current pass.
-    requests: VecDeque<Request>,
     pass: u64,
     /// What upstream has refused to list in the current pass.
-    pub problems: Vec<Problem>,
+    pub(super) problems: Vec<Problem>,
 }
 
-#[derive(Default)]
+/// A listing after a pass.
+pub(crate) struct Listed {
+    pub(super) listing: Listing,
+    /// Why the pass is incomplete and has to be repeated.
+    pub(super) failure: Option<Problem>,
+}
+
+#[derive(Clone, Default)]
 struct Stream {
     created_at: u64,
     /// The number of all its topics. `None` if it has to be listed.
@@ -43,49 +50,42 @@ struct Stream {
 
 impl Listing {
     pub fn new(selection: Selection) -> Listing {
-        let (streams, requests, problems) = Default::default();
-        Listing { selection, streams, requests, pass: 0, problems }
+        Listing { selection, streams: BTreeMap::new(), pass: 0, problems: Vec::new() }
     }
 
-    /// Starts a pass.
-    pub fn begin(&mut self) {
+    /// Makes one pass. What an incomplete one has learned is kept.
+    pub async fn refresh(mut self, upstream: &impl ClusterAdmin) -> Listed {
         self.pass += 1;
         self.problems.clear();
-        self.requests.clear();
-        if self.selection.patterns.iter().any(|it| it.pattern.stream.literal().is_none()) {
-            self.requests.push_back(Request::Streams);
-        }
-        let named = named_streams(&self.selection).into_iter();
-        self.requests.extend(named.map(|stream| Request::Topics { stream: stream.into() }));
+        let failure = self.list(upstream).await.err();
+        Listed { listing: self, failure }
     }
 
-    /// The next request of the pass, unless that is complete.
-    pub fn request(&self) -> Option<&Request> {
-        self.requests.front()
-    }
-
-    /// Takes the answer to [`Listing::request`]. After an error, the request is to be repeated.
-    pub fn handle_answer(&mut self, answer: Result<Reply, RequestError>) -> Result<(), Problem> {
-        let stream = match self.request() {
-            Some(Request::Topics { stream }) => Some(stream.clone()),
-            _ => None,
-        };
-        match (answer, &stream) {
-            (Ok(Reply::Streams(streams)), None) => self.handle_streams(&streams),
-            (Ok(Reply::Topics(topics)), Some(stream)) => self.handle_topics(stream, &topics),
-            (Ok(_), _) => {
-                let failure = Failure::Malformed("a reply of another kind".into());
-                self.handle_failure(stream.as_ref(), &failure)?;
-            }
-            (Err(RequestError::Failed(failure)), _) => {
-                self.handle_failure(stream.as_ref(), &failure)?;
-            }
-            (Err(RequestError::Unreachable(error)), _) => {
-                return Err((error.reason(reason::UPSTREAM_UNREACHABLE), error.to_string()));
+    async fn list(&mut self, upstream: &impl ClusterAdmin) -> Result<(), Problem> {
+        let unexpected = || AdminError::unexpected_reply(upstream.key());
+        let mut due: Vec<Arc<str>> =
+            named_streams(&self.selection).into_iter().map(Arc::from).collect();
+        if self.selection.patterns.iter().any(|include| include.pattern.stream.literal().is_none())
+        {
+            match upstream.ask(Request::Streams).await {
+                Ok(Reply::Streams(streams)) => due.extend(self.handle_streams(&streams)),
+                other => self.handle_failure(None, &other.err().unwrap_or_else(unexpected))?,
             }
         }
-        self.requests.pop_front();
-        Ok(())
+        let lists = each_side_by_side(&due, async |stream| {
+            match upstream.ask(Request::Topics { stream: stream.clone() }).await? {
+                Reply::Topics(topics) => Ok(topics),
+                _ => Err(unexpected()),
+            }
+        });
+        let mut outcome = Ok(());
+        for (stream, list) in due.iter().zip(lists.await) {
+            match list {
+                Ok(topics) => self.handle_topics(stream, &topics),
+                Err(error) => outcome = outcome.and(self.handle_failure(Some(stream), &error)),
+            }
+        }
+        outcome
     }
 
     /// The matching topics, by stream.
@@ -103,10 +103,12 @@ impl Listing {
         self.streams.values().any(|it| it.created_at != 0 && it.count == Some(0))
     }
 
-    fn handle_streams(&mut self, shown: &[StreamInfo]) {
+    /// Returns the streams to list in this pass, besides those that are named literally.
+    fn handle_streams(&mut self, shown: &[StreamInfo]) -> Vec<Arc<str>> {
         let named = named_streams(&self.selection);
         let mut before = std::mem::take(&mut self.streams);
         self.streams.extend(named.iter().filter_map(|name| before.remove_entry(*name)));
+        let mut due = Vec::new();
         let mut unchanged = Vec::new();
         for info in shown {
             if named.contains(&*info.name) || !may_match(&self.selection, &info.name) {
@@ -118,13 +120,14 @@ impl Listing {
                 unchanged.push((stream.listed_in, name.clone()));
             } else {
                 (stream.created_at, stream.count) = (info.created_at, None);
-                self.requests.push_back(Request::Topics { stream: name.clone() });
+                due.push(name.clone());
             }
             self.streams.insert(name, stream);
         }
         unchanged.sort_unstable();
         let oldest = unchanged.into_iter().take(UNCHANGED_PER_PASS);
-        self.requests.extend(oldest.map(|(_, stream)| Request::Topics { stream }));
+        due.extend(oldest.map(|(_, stream)| stream));
+        due
     }
 
     fn handle_topics(&mut self, name: &Arc<str>, topics: &[TopicInfo]) {
@@ -142,29 +145,25 @@ impl Listing {
     fn handle_failure(
         &mut self,
         stream: Option<&Arc<str>>,
-        failure: &Failure,
+        error: &AdminError,
     ) -> Result<(), Problem> {
         let (what, right) = match stream {
             Some(stream) => (format!("the topics of upstream stream {stream}"), Right::ListTopics),
             None => ("upstream's streams".to_owned(), Right::ListStreams),
         };
         let problem = |reason, why: String| (reason, format!("listing {what}: {why}"));
-        let why = failure.to_string();
-        let error = match failure {
-            Failure::TimedOut | Failure::Lost => {
-                return Err(problem(reason::UPSTREAM_UNREACHABLE, why));
-            }
-            Failure::Refused(code) => Some(ServerError { code: *code }),
-            Failure::TooLarge { .. } | Failure::Malformed(_) => None,
-        };
-        self.problems.push(match error {
-            Some(error) if error.is_unauthorized() => {
-                problem(reason::UNAUTHORIZED, right.lacking(stream.map_or("", |it| &**it), ""))
-            }
-            Some(error) if error.is_passing() => {
-                return Err(problem(reason::LISTING_FAILED, why));
-            }
-            _ => problem(reason::LISTING_FAILED, why),
+        let why = error.cause.to_string();
+        if let AdminErrorCause::Unreachable(cause) = &error.cause {
+            return Err((cause.reason(reason::UPSTREAM_UNREACHABLE), why));
+        }
+        let refusal = error.refusal();
+        if error.is_unavailable() {
+            let reason = refusal.map_or(reason::UPSTREAM_UNREACHABLE, |_| reason::LISTING_FAILED);
+            return Err(problem(reason, why));
+        }
+        self.problems.push(match refusal.is_some_and(ServerError::is_unauthorized) {
+            true => problem(reason::UNAUTHORIZED, right.lacking(stream.map_or("", |it| &**it), "")),
+            false => problem(reason::LISTING_FAILED, why),
         });
         if let Some(stream) = stream.and_then(|name| self.streams.get_mut(name)) {
             stream.count = None;

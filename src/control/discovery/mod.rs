@@ -1,5 +1,5 @@
-//! Decides which topics the patterns of a mirror add. It is pure: replies go in, and requests and
-//! changes come out.
+//! Decides which topics the patterns of a mirror add. It is pure: the results of a [`Listing`]
+//! go in, and changes come out.
 //!
 //! ```text
 //! list upstream ─▶ matching topics ─▶ new: an own copy, refused, over the limit, or added
@@ -18,13 +18,12 @@ use std::sync::Arc;
 
 pub(crate) use self::destinations::Destinations;
 use self::destinations::is_same_cluster;
-use self::listing::{Listing, Problem};
+use self::listing::Problem;
+pub(crate) use self::listing::{Listed, Listing};
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
 use crate::config::selection::Selection;
 use crate::config::{MirrorPlan, TopicPlan};
-use crate::iggy_wire::{Reply, Request};
-use crate::shard::event::RequestError;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
@@ -32,9 +31,6 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, condition};
 use crate::time::{Millis, Now, UnixMicros};
 
-/// The reply limit of a list. It holds the topics that no pattern matches too, so the limit cannot
-/// follow from `max_topics`.
-pub(crate) const LIST_REPLY_LIMIT: u32 = 64 << 20;
 /// The longest name of a stream or topic, in bytes.
 const MAX_NAME: usize = 255;
 /// The most refused topics and failed lists that status names.
@@ -50,7 +46,11 @@ pub(crate) struct Discovery {
     due: Millis,
     backoff: Backoff,
     rng: fastrand::Rng,
-    /// When the current pass began, until its changes are taken.
+    /// The host is refreshing a copy of the listing.
+    is_listing: bool,
+    /// A pass has ended, and its changes are not taken yet.
+    has_changes: bool,
+    /// When the first attempt at the current pass began, until its changes are taken.
     began_at: Option<UnixMicros>,
     /// When the latest pass began that has listed every stream.
     listed_at: Option<UnixMicros>,
@@ -116,6 +116,8 @@ impl Discovery {
             due: now.mono,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
             rng: fastrand::Rng::with_seed(seed),
+            is_listing: false,
+            has_changes: false,
             began_at: None,
             listed_at: None,
             failure: None,
@@ -138,44 +140,43 @@ impl Discovery {
         saved
     }
 
-    /// When the next request is due.
+    /// When the next pass is due.
     pub fn due(&self) -> Millis {
-        self.due
+        if self.is_listing { Millis(u64::MAX) } else { self.due }
     }
 
-    /// Makes the next request due now.
+    /// Makes the next pass due now.
     pub fn hurry(&mut self, now: Now) {
         self.due = now.mono;
     }
 
-    /// The next request for upstream, if one is due. Its reply limit is [`LIST_REPLY_LIMIT`].
-    pub fn poll_request(&mut self, now: Now) -> Option<Request> {
-        if now.mono < self.due {
+    /// The listing to refresh, if a pass is due. [`Discovery::handle_listed`] must follow.
+    pub fn poll_listing(&mut self, now: Now) -> Option<Listing> {
+        if now.mono < self.due() {
             return None;
         }
-        if self.listing.request().is_none() {
-            self.listing.begin();
-            self.began_at = Some(now.wall);
-        }
-        self.listing.request().cloned()
+        self.is_listing = true;
+        self.began_at.get_or_insert(now.wall);
+        Some(self.listing.clone())
     }
 
-    pub fn handle_answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
-        if let Err((reason, detail)) = self.listing.handle_answer(answer) {
+    pub fn handle_listed(&mut self, now: Now, Listed { listing, failure }: Listed) {
+        self.listing = listing;
+        self.is_listing = false;
+        self.has_changes = failure.is_none();
+        if let Some((reason, detail)) = failure {
             self.due = now.mono + self.backoff.failed(&mut self.rng);
             let failure = self.failure.get_or_insert_with(|| condition(reason, String::new(), now));
             return failure.update(reason, detail, now);
         }
         self.backoff.reset();
         self.failure = None;
-        if self.listing.request().is_none() {
-            self.due = now.mono + self.plan.discovery_interval;
-        }
+        self.due = now.mono + self.plan.discovery_interval;
     }
 
-    /// The changes of a pass, once after its last answer.
+    /// The changes of a pass, once after its end.
     pub fn poll_changes(&mut self, now: Now, destinations: &mut Destinations) -> Option<Changes> {
-        let began_at = self.began_at.take_if(|_| self.listing.request().is_none())?;
+        let began_at = self.began_at.take_if(|_| std::mem::take(&mut self.has_changes))?;
         let shown: BTreeSet<TopicName> = self.listing.topics().cloned().collect();
         let is_complete = self.listing.problems.is_empty();
         let mut changes = Changes::default();

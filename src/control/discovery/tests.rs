@@ -1,10 +1,12 @@
 //! Discovery against a model of upstream's names, alone and inside the provisioner.
 
 use super::*;
+use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::config::{Config, SystemSecrets};
 use crate::control::provision::{Next, Output, Provisioner, Side};
-use crate::iggy_wire::{ServerError, StreamInfo, TopicInfo};
-use crate::shard::event::Failure;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
+use crate::shard::event::{Failure, RequestError};
 use crate::statefile::StateFiles;
 
 const ALL: &str = "include = [{ stream = \"*\", topic = \"*\" }]\n";
@@ -37,11 +39,24 @@ struct Upstream {
     /// The stream whose topics may not be listed.
     denied: &'static str,
     lists: usize,
+    round_trips: usize,
 }
 
 impl Upstream {
     fn of(names: &[&str]) -> Upstream {
         Upstream { topics: names.iter().map(|it| (name(it), 1)).collect(), ..Upstream::default() }
+    }
+
+    fn refresh(&mut self, listing: Listing) -> Listed {
+        let admin = QueuedAdmin::new("a");
+        run_by_round_trips(&[&admin], listing.refresh(&admin), |calls| {
+            self.round_trips += 1;
+            for (_, queued) in calls {
+                let Call::Plain(request) = &queued.call else { panic!("{:?}", queued.call) };
+                let reply = self.answer(request);
+                queued.answer(reply.map(Answer::Plain));
+            }
+        })
     }
 
     fn answer(&mut self, request: &Request) -> Result<Reply, RequestError> {
@@ -107,9 +122,8 @@ impl Rig {
     fn pass(&mut self, upstream: &mut Upstream) -> Changes {
         self.seconds += 40;
         let now = at(self.seconds);
-        while let Some(request) = self.discovery.poll_request(now) {
-            self.discovery.handle_answer(now, upstream.answer(&request));
-        }
+        let listing = self.discovery.poll_listing(now).unwrap();
+        self.discovery.handle_listed(now, upstream.refresh(listing));
         self.discovery.poll_changes(now, &mut self.destinations).unwrap()
     }
 
@@ -148,6 +162,13 @@ fn unchanged_streams_take_turns_and_a_changed_one_is_listed_at_once() {
     upstream.topics.insert(name("s8/renamed"), 1);
     let later: Vec<String> = (0..3).flat_map(|_| rig.added(&mut upstream)).collect();
     assert_eq!(later, ["s8/renamed"]);
+}
+
+#[test]
+fn five_hundred_streams_are_listed_in_five_round_trips() {
+    let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::default());
+    upstream.topics.extend((0..500).map(|n| (name(&format!("s{n}/a")), 1)));
+    assert_eq!((rig.added(&mut upstream).len(), upstream.round_trips), (500, 5));
 }
 
 #[test]
@@ -231,7 +252,9 @@ impl Daemon {
     /// Answers at most `requests`, and returns the topic and `first_count` of each new feed.
     fn run(&mut self, now: Now, upstream: &mut Upstream, requests: usize) -> Vec<(String, u32)> {
         for _ in 0..requests {
-            self.machine.poll_listing(now, &mut self.destinations);
+            if let Some(listing) = self.machine.poll_listing(now) {
+                self.machine.handle_listed(now, upstream.refresh(listing), &mut self.destinations);
+            }
             let answer = match self.machine.next(now) {
                 Next::Sleep(_) => break,
                 Next::Ask { side: Side::Upstream, request } => upstream.answer(&request),

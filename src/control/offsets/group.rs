@@ -1,7 +1,7 @@
 //! Moves one consumer group, or one standalone consumer, at the destination.
 //!
 //! ```text
-//! create ─▶ compare each ─▶ join ─▶ identify ─▶ (read ─▶ count members ─▶ store) each ─▶ leave
+//! create ─▶ compare all ─▶ join ─▶ identify ─▶ read all ─▶ count members ─▶ store all ─▶ leave
 //!                └─ nothing to move ─▶ done
 //! ```
 //!
@@ -9,18 +9,14 @@
 //! therefore read again as a member, when no consumer can change it. External and standalone
 //! offsets need no membership.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-
-use super::Ending;
-use super::copies::Copies;
-use super::report::{GroupReport, Move, Outcome, describe, is_busy, refusal};
+use super::pass::{Interruption, Membership, Pass};
+use super::report::{GroupReport, Move, Outcome, describe};
+use crate::admin_client::{AdminError, BUSY_PAUSES, ClusterAdmin, MAX_IN_FLIGHT, side_by_side};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::{Answer, Call, Consumer};
-use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::iggy_wire::ServerError;
+use crate::iggy_wire::management::{Call, Consumer};
 
 /// The offset is above the partition's end.
 const INVALID_OFFSET: u32 = 4100;
@@ -49,157 +45,226 @@ pub(super) enum IfAhead {
     Rewind,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    Create,
-    Compare(Wanted),
-    Join,
-    /// A membership belongs to one topic, so a topic that is the right one now stays so.
-    Identify,
-    Read(Wanted),
-    Count(Wanted, Option<u64>),
-    Store(Wanted, Option<u64>),
+/// Why the remaining offsets of a group are not moved.
+enum GroupStop {
+    Interrupted(Interruption),
+    GaveUp(Outcome),
 }
 
-pub(super) struct GroupSync {
-    topic: TopicPlan,
+impl From<Interruption> for GroupStop {
+    fn from(interruption: Interruption) -> GroupStop {
+        GroupStop::Interrupted(interruption)
+    }
+}
+
+/// The offsets that an attempt has not stored, for a reason that may pass.
+#[derive(Default)]
+struct Postponed {
+    offsets: Vec<Wanted>,
+    /// The group's failure if no attempt is left.
+    why: String,
+    /// The connection that had joined the group has ended.
+    must_join: bool,
+}
+
+pub(super) struct GroupSync<'a, A> {
+    pub pass: &'a Pass<'a, A>,
+    pub topic: &'a TopicPlan,
     /// Of the destination topic.
-    created_at: u64,
-    is_dry: bool,
-    if_ahead: IfAhead,
-    /// The group is done when there are none.
-    steps: VecDeque<Step>,
+    pub created_at: u64,
+    pub if_ahead: IfAhead,
     /// The group had members at the destination, so its offsets are only compared.
     pub has_members: bool,
-    /// The destination may count this session as a member.
-    pub has_joined: bool,
     pub report: GroupReport,
 }
 
-impl GroupSync {
-    pub fn new(
-        (topic, created_at): (TopicPlan, u64),
-        mut report: GroupReport,
-        wanted: &[Wanted],
-        (is_dry, if_ahead): (bool, IfAhead),
-    ) -> GroupSync {
-        let mut steps: VecDeque<_> = wanted.iter().copied().map(Step::Compare).collect();
-        if report.is_new && is_dry {
-            let moves = wanted.iter().filter(|it| it.offset.is_some()).map(|it| it.moved(None));
-            (report.moves, steps) = (moves.collect(), VecDeque::new());
-        } else if report.is_new {
-            steps.push_front(Step::Create);
+impl<A: ClusterAdmin> GroupSync<'_, A> {
+    /// Returns `None` if the pass has ended before there was anything to report.
+    pub async fn run(mut self, wanted: &[Wanted]) -> Option<GroupReport> {
+        let pass = self.pass;
+        let _turn = pass.group_turns.acquire().await;
+        let synced = self.sync(wanted).await;
+        if matches!(self.report.consumer, Consumer::Group(_)) {
+            pass.leave(&self.membership()).await;
         }
-        let (has_members, has_joined) = (false, false);
-        GroupSync { topic, created_at, is_dry, if_ahead, steps, has_members, has_joined, report }
+        let outcome = match synced {
+            Ok(()) => Outcome::Synced,
+            Err(GroupStop::GaveUp(outcome)) => outcome,
+            Err(GroupStop::Interrupted(Interruption::Failed(error))) => {
+                Outcome::Failed(self.describe(&error))
+            }
+            Err(_) if self.report.moves.is_empty() => return None,
+            Err(GroupStop::Interrupted(Interruption::PassEnded)) => Outcome::Behind,
+        };
+        self.report.note(outcome);
+        Some(self.report)
     }
 
-    /// The next call to the destination, if there is one.
-    pub fn poll_call(&mut self, copies: &Copies) -> Option<Call> {
-        while let Some(Step::Store(wanted, _)) = self.steps.front()
-            && !copies.is_current(&self.topic, wanted.partition, wanted.epoch)
-        {
-            self.steps.pop_front();
-            self.report.note(Outcome::Behind);
+    async fn sync(&mut self, wanted: &[Wanted]) -> Result<(), GroupStop> {
+        let is_dry = self.pass.rules.is_dry;
+        if self.report.is_new && is_dry {
+            let stored = wanted.iter().filter(|wanted| wanted.offset.is_some());
+            self.report.moves = stored.map(|wanted| wanted.moved(None)).collect();
+            return Ok(());
         }
-        let TopicName { stream, topic } = self.topic.downstream.clone();
-        let group: Arc<str> = self.report.consumer.name();
-        let owner = |it: Wanted| (self.report.consumer.of_kind(it.is_external), it.partition);
-        Some(match *self.steps.front()? {
-            Step::Create => Call::CreateGroup { stream, topic, group },
-            Step::Compare(wanted) | Step::Read(wanted) => {
-                let (consumer, partition) = owner(wanted);
-                Call::Offset { stream, topic, consumer, partition }
-            }
-            Step::Join => {
-                self.has_joined = true;
-                Call::JoinGroup { stream, topic, group }
-            }
-            Step::Identify => Call::Plain(Request::Topic { stream, topic }),
-            Step::Count(..) => Call::Groups { stream, topic },
-            Step::Store(wanted, _) => {
-                let (consumer, partition) = owner(wanted);
-                Call::StoreOffset { stream, topic, consumer, partition, offset: wanted.offset }
-            }
-        })
-    }
-
-    /// Prepares another attempt if the refusal may pass. A store begins again with its read,
-    /// because a consumer may have joined.
-    pub fn retries(&mut self, error: ServerError) -> bool {
-        match self.steps.front_mut() {
-            Some(step) if is_busy(error) || NOT_THE_OWNER.contains(&error.code) => {
-                let Step::Store(wanted, _) = *step else { return is_busy(error) };
-                *step = Step::Read(wanted);
-                true
-            }
-            _ => false,
+        if self.report.is_new {
+            self.create().await?;
+        }
+        let differing = self.differing(wanted).await?;
+        if differing.is_empty() {
+            Ok(())
+        } else if self.has_members {
+            Err(GroupStop::GaveUp(Outcome::Active))
+        } else if is_dry {
+            self.report.moves.extend(differing.iter().map(|(wanted, from)| wanted.moved(*from)));
+            Ok(())
+        } else {
+            self.move_offsets(differing.into_iter().map(|(wanted, _)| wanted).collect()).await
         }
     }
 
-    pub fn handle_ending(&mut self, ending: Ending) {
-        let Some(step) = self.steps.pop_front() else { return };
-        let code = refusal(&ending).map(|error| error.code);
-        match (step, &ending) {
-            (Step::Create | Step::Join, Ok(_)) => {}
-            (Step::Create, _) if refusal(&ending).is_some_and(ServerError::is_exists) => {}
-            (Step::Compare(wanted), Ok(Answer::Offset(stored))) => self.compare(wanted, *stored),
-            (Step::Identify, Ok(Answer::Plain(Reply::Topic(info)))) => {
-                if info.as_ref().is_none_or(|info| info.created_at != self.created_at) {
-                    self.give_up(Outcome::Failed("destination: the topic was replaced".into()));
-                }
-            }
-            (Step::Read(wanted), Ok(Answer::Offset(stored))) => {
-                if self.must_move(wanted, *stored) {
-                    let next =
-                        if self.needs_membership(wanted) { Step::Count } else { Step::Store };
-                    self.steps.push_front(next(wanted, *stored));
-                }
-            }
-            (Step::Count(wanted, stored), Ok(Answer::Groups(groups))) => {
-                let name = self.report.consumer.name();
-                match groups.iter().find(|it| *it.name == *name).map(|it| it.members) {
-                    Some(1) => self.steps.push_front(Step::Store(wanted, stored)),
-                    Some(2..) => self.give_up(Outcome::Active),
-                    _ => self.give_up(Outcome::Failed("destination: the membership ended".into())),
-                }
-            }
-            (Step::Store(wanted, stored), Ok(_)) => self.report.moves.push(wanted.moved(stored)),
-            (Step::Store(Wanted { offset: None, .. }, _), _) if code == Some(OFFSET_NOT_FOUND) => {}
-            // The destination has lost messages, which the feed will copy again.
-            (Step::Store(wanted, stored), _)
-                if code == Some(INVALID_OFFSET) && stored < wanted.offset =>
+    async fn create(&self) -> Result<(), Interruption> {
+        let Membership { topic: TopicName { stream, topic }, group } = self.membership();
+        let create = Call::CreateGroup { stream, topic, group };
+        match self.pass.request(self.pass.scope.destination.call(&create)).await {
+            Err(Interruption::Failed(error))
+                if error.refusal().is_some_and(ServerError::is_exists) =>
             {
-                self.report.note(Outcome::Behind);
+                Ok(())
             }
+            created => created.map(drop),
+        }
+    }
+
+    /// Reads the offsets at the destination. Returns those that must move, each with its value.
+    async fn differing(
+        &mut self,
+        wanted: &[Wanted],
+    ) -> Result<Vec<(Wanted, Option<u64>)>, Interruption> {
+        let read = self.pass.request_each(wanted, async |wanted| {
+            let consumer = self.report.consumer.of_kind(wanted.is_external);
+            let destination = self.pass.scope.destination;
+            destination.offset(&self.topic.downstream, wanted.partition, consumer).await
+        });
+        let stored = read.await?;
+        let both = wanted.iter().copied().zip(stored);
+        Ok(both.filter(|(wanted, stored)| self.must_move(*wanted, *stored)).collect())
+    }
+
+    /// A store that is refused for a moment begins again with its read, because a consumer may
+    /// have joined.
+    async fn move_offsets(&mut self, mut offsets: Vec<Wanted>) -> Result<(), GroupStop> {
+        let mut pauses = BUSY_PAUSES.into_iter();
+        let mut must_join = offsets.iter().any(|wanted| self.needs_membership(*wanted));
+        loop {
+            if must_join {
+                self.pass.join(&self.membership()).await?;
+            }
+            self.identify().await?;
+            let mut postponed = Postponed::default();
+            for part in offsets.chunks(MAX_IN_FLIGHT) {
+                self.move_part(part, &mut postponed).await?;
+            }
+            if postponed.offsets.is_empty() {
+                return Ok(());
+            }
+            let pause = pauses.next().ok_or(GroupStop::GaveUp(Outcome::Failed(postponed.why)))?;
+            self.pass.scope.destination.sleep(pause).await;
+            offsets = postponed.offsets;
+            must_join = postponed.must_join;
+        }
+    }
+
+    /// A membership belongs to one topic, so a topic that is the right one now stays so.
+    async fn identify(&self) -> Result<(), GroupStop> {
+        let lookup = self.pass.scope.destination.topic(&self.topic.downstream);
+        match self.pass.request(lookup).await? {
+            Some(info) if info.created_at == self.created_at => Ok(()),
             _ => {
-                // The right to read a topic includes every other that is needed here.
-                let (side, topic) = (Side::Downstream, &self.topic.downstream);
-                self.give_up(Outcome::Failed(describe(&ending, side, topic, Right::ReadTopic)));
+                let why = "destination: the topic was replaced".to_owned();
+                Err(GroupStop::GaveUp(Outcome::Failed(why)))
             }
         }
     }
 
-    fn compare(&mut self, wanted: Wanted, stored: Option<u64>) {
-        if !self.must_move(wanted, stored) {
-            return;
+    async fn move_part(
+        &mut self,
+        part: &[Wanted],
+        postponed: &mut Postponed,
+    ) -> Result<(), GroupStop> {
+        let pass = self.pass;
+        let _turn = pass.store_turns.acquire_many(part.len() as u32).await;
+        let mut moves = self.differing(part).await?;
+        if moves.iter().any(|(wanted, _)| self.needs_membership(*wanted)) {
+            match self.members().await? {
+                0 => {
+                    postponed.offsets.extend(moves.iter().map(|(wanted, _)| *wanted));
+                    postponed.why = "destination: the membership ended".to_owned();
+                    postponed.must_join = true;
+                    return Ok(());
+                }
+                1 => {}
+                _ => return Err(GroupStop::GaveUp(Outcome::Active)),
+            }
         }
-        if self.has_members {
-            return self.report.note(Outcome::Active);
+        moves.retain(|(wanted, _)| {
+            let copies = pass.scope.copies.borrow();
+            let is_current = copies.is_current(self.topic, wanted.partition, wanted.epoch);
+            self.report.note(if is_current { Outcome::Synced } else { Outcome::Behind });
+            is_current
+        });
+        let store = async |(wanted, _): &(Wanted, _)| pass.request(self.store(*wanted)).await;
+        let results = side_by_side(&moves, store).await;
+        let mut outcome = Ok(());
+        for ((wanted, from), result) in moves.into_iter().zip(results) {
+            match result {
+                Ok(()) => self.report.moves.push(wanted.moved(from)),
+                Err(Interruption::Failed(error)) => {
+                    outcome = outcome.and(self.handle_refusal(wanted, from, error, postponed));
+                }
+                Err(ended) => outcome = outcome.and(Err(ended)),
+            }
         }
-        if self.is_dry {
-            return self.report.moves.push(wanted.moved(stored));
+        Ok(outcome?)
+    }
+
+    async fn members(&self) -> Result<u32, Interruption> {
+        let list = self.pass.scope.destination.groups(&self.topic.downstream);
+        let groups = self.pass.request(list).await?;
+        let name = self.report.consumer.name();
+        Ok(groups.iter().find(|group| *group.name == *name).map_or(0, |group| group.members))
+    }
+
+    /// A store is sent only once, because what was read before it may no longer hold afterwards.
+    async fn store(&self, wanted: Wanted) -> Result<(), AdminError> {
+        let TopicName { stream, topic } = self.topic.downstream.clone();
+        let Wanted { partition, offset, is_external, .. } = wanted;
+        let consumer = self.report.consumer.of_kind(is_external);
+        let destination = self.pass.scope.destination;
+        let store = Call::StoreOffset { stream, topic, consumer, partition, offset };
+        let stored = destination.attempt(&store).await;
+        stored.map(drop).map_err(|error| AdminError::new(destination.key(), error))
+    }
+
+    /// Takes the error of a store. Returns it if it ends the group's sync.
+    fn handle_refusal(
+        &mut self,
+        wanted: Wanted,
+        from: Option<u64>,
+        error: AdminError,
+        postponed: &mut Postponed,
+    ) -> Result<(), Interruption> {
+        match error.refusal().map(|refusal| refusal.code) {
+            Some(OFFSET_NOT_FOUND) if wanted.offset.is_none() => {}
+            // The destination has lost messages, which the feed will copy again.
+            Some(INVALID_OFFSET) if from < wanted.offset => self.report.note(Outcome::Behind),
+            Some(code) if error.is_unavailable() || NOT_THE_OWNER.contains(&code) => {
+                postponed.offsets.push(wanted);
+                postponed.why = self.describe(&error);
+            }
+            _ => return Err(Interruption::Failed(error)),
         }
-        // The first of these steps follows the comparisons.
-        let first = self.steps.iter().position(|it| !matches!(it, Step::Compare(_)));
-        if first.is_none() {
-            self.steps.push_back(Step::Identify);
-        }
-        let first = first.unwrap_or(self.steps.len() - 1);
-        if self.needs_membership(wanted) && self.steps[first] != Step::Join {
-            self.steps.insert(first, Step::Join);
-        }
-        self.steps.push_back(Step::Read(wanted));
+        Ok(())
     }
 
     /// Records an offset that is ahead and stays so.
@@ -220,9 +285,12 @@ impl GroupSync {
         matches!(self.report.consumer, Consumer::Group(_)) && !wanted.is_external
     }
 
-    fn give_up(&mut self, outcome: Outcome) {
-        self.steps.clear();
-        self.report.note(outcome);
+    fn membership(&self) -> Membership {
+        Membership { topic: self.topic.downstream.clone(), group: self.report.consumer.name() }
+    }
+
+    fn describe(&self, error: &AdminError) -> String {
+        describe(error, Side::Downstream, &self.topic.downstream)
     }
 }
 

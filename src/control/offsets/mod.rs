@@ -2,7 +2,8 @@
 //!
 //! A [`Pass`] visits every topic once. It reads each group's offsets upstream, translates them
 //! through the offset maps ([`copies`]), and advances the destination's group where that is needed
-//! and allowed ([`group`]). [`Rounds`] repeats passes in the daemon, and [`task`] does the I/O.
+//! and allowed ([`group`]). [`Rounds`] keeps the results of the passes that [`task`] repeats in
+//! the daemon.
 
 mod copies;
 mod group;
@@ -14,21 +15,20 @@ pub(super) mod task;
 mod tests;
 mod topic;
 
-use std::time::Duration;
-
 pub(crate) use self::copies::Copies;
 use self::group::IfAhead;
-pub(crate) use self::pass::Pass;
+pub(crate) use self::pass::SyncScope;
+use self::pass::{Pass, PassMemory};
 pub(crate) use self::report::Report;
 pub(crate) use self::rounds::Rounds;
-pub(crate) use self::task::sync_once;
-use super::provision::Side;
+use crate::admin_client::ClusterAdmin;
 use crate::config::ConsumerId;
-use crate::iggy_wire::management::{Answer, Call, Consumer};
-use crate::shard::event::RequestError;
+use crate::iggy_wire::management::Consumer;
 
-/// How a call has ended.
-pub(crate) type Ending = Result<Answer, RequestError>;
+/// Makes one pass, for a command. The caller closes the connections.
+pub(crate) async fn sync_once(scope: &SyncScope<'_, impl ClusterAdmin>, rules: &Rules) -> Report {
+    Pass::new(scope, rules, &PassMemory::default()).run().await
+}
 
 /// What a pass may do, and which consumers it knows besides the groups.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,14 @@ impl Rules {
             ConsumerId::Name(name) => Consumer::Named(name.clone()),
             ConsumerId::Number(id) => Consumer::Numbered(*id),
         };
-        Rules { standalone: consumers.iter().map(consumer).collect(), ..self }
+        // A consumer that is named twice would have two stores in flight for one offset.
+        let mut standalone = Vec::new();
+        for consumer in consumers.iter().map(consumer) {
+            if !standalone.contains(&consumer) {
+                standalone.push(consumer);
+            }
+        }
+        Rules { standalone, ..self }
     }
 
     fn if_ahead(&self, consumer: &Consumer) -> IfAhead {
@@ -58,15 +65,4 @@ impl Rules {
             false => IfAhead::Refuse,
         }
     }
-}
-
-/// What the host does next.
-#[derive(Debug)]
-pub(crate) enum Next {
-    /// Send this, and hand its [`Ending`] back.
-    Call(Side, Call),
-    Sleep(Duration),
-    /// Close the connection to the destination, which ends a membership.
-    Disconnect,
-    Done,
 }

@@ -1,156 +1,180 @@
-//! One pass over all topics, one call at a time. It leaves every group that it joins.
+//! One pass over all topics, which run side by side. It leaves every group that it joins.
+//!
+//! Each offset of a consumer is read and stored by one sequence of requests, and a pass ends only
+//! after its last reply. An older reply can therefore never overwrite a newer one.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
+use tokio::sync::Semaphore;
+
+use super::Rules;
 use super::copies::Copies;
-use super::report::{Report, describe, is_busy, refusal};
+use super::report::{Report, describe};
 use super::topic::TopicSync;
-use super::{Ending, Next, Rules};
+use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin, MAX_IN_FLIGHT, side_by_side};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
-use crate::shard::event::RequestError;
 
-/// The pauses before a refused call is repeated. Each group has them once.
-const PAUSES_MS: [u64; 5] = [20, 50, 100, 300, 1000];
 /// The refusals of a leave that mean that there is no such group or member.
 const NOT_A_MEMBER: [u32; 3] = [5000, 5003, 5006];
 
+/// The clusters of a mirror, and what it has copied.
+pub(crate) struct SyncScope<'a, A> {
+    pub upstream: &'a A,
+    pub destination: &'a A,
+    /// It may change during a pass.
+    pub copies: &'a RefCell<Copies>,
+    /// Once this returns true, the pass makes no further request except to leave its groups.
+    pub is_cancelled: &'a dyn Fn() -> bool,
+}
+
 /// What a pass leaves to the next one.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(super) struct PassMemory {
     /// The topics without consumers, about which the destination had nothing to report.
-    pub plain: BTreeSet<TopicPlan>,
-    /// The group to leave. On 0.10 a membership outlives connections, so only an answer ends it.
-    joined: Option<(TopicName, Arc<str>)>,
+    pub plain: RefCell<BTreeSet<TopicPlan>>,
+    /// The groups to leave. On 0.10 a membership outlives connections, so only an answer ends it.
+    joined: RefCell<BTreeSet<Membership>>,
 }
 
-pub(crate) struct Pass {
-    rules: Arc<Rules>,
-    topics: VecDeque<TopicPlan>,
-    current: Option<TopicSync>,
-    memory: Memory,
-    /// The group is left before anything else is done.
-    must_leave: bool,
-    /// What the host does before the next call.
-    first: Option<Next>,
-    retries: usize,
-    report: Report,
+/// A group at the destination that may count this session as a member.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Membership {
+    pub topic: TopicName,
+    pub group: Arc<str>,
 }
 
-impl Pass {
-    pub fn new(copies: &Copies, rules: Rules) -> Pass {
-        Pass::after(Memory::default(), copies, Arc::new(rules))
-    }
+/// Why a request of a pass has no answer.
+pub(super) enum Interruption {
+    /// The whole pass is ending, and reports the cause itself.
+    PassEnded,
+    Failed(AdminError),
+}
 
-    pub(super) fn after(memory: Memory, copies: &Copies, rules: Arc<Rules>) -> Pass {
+pub(super) struct Pass<'a, A> {
+    pub scope: &'a SyncScope<'a, A>,
+    pub rules: &'a Rules,
+    memory: &'a PassMemory,
+    /// Bounds the groups that are compared or moved at once, in all topics together.
+    pub group_turns: Semaphore,
+    /// Bounds the offsets between their last read and their store, which keeps that time short.
+    pub store_turns: Semaphore,
+    /// Why the pass has ended early. The first cause stands for those that follow from it.
+    problem: std::cell::OnceCell<String>,
+}
+
+impl<'a, A: ClusterAdmin> Pass<'a, A> {
+    pub fn new(scope: &'a SyncScope<'a, A>, rules: &'a Rules, memory: &'a PassMemory) -> Self {
         Pass {
+            scope,
             rules,
-            topics: copies.topics().cloned().collect(),
-            current: None,
-            must_leave: memory.joined.is_some(),
             memory,
-            first: None,
-            retries: 0,
-            report: Report::default(),
+            group_turns: Semaphore::new(MAX_IN_FLIGHT),
+            store_turns: Semaphore::new(2 * MAX_IN_FLIGHT),
+            problem: std::cell::OnceCell::new(),
         }
     }
 
-    /// `copies` may have changed since the last call.
-    pub fn poll_next(&mut self, copies: &Copies) -> Next {
-        loop {
-            if let Some(next) = self.first.take() {
-                return next;
-            }
-            if let Some((name, group)) = self.memory.joined.as_ref().filter(|_| self.must_leave) {
-                let (TopicName { stream, topic }, group) = (name.clone(), group.clone());
-                return Next::Call(Side::Downstream, Call::LeaveGroup { stream, topic, group });
-            }
-            let Some(sync) = &mut self.current else {
-                let Some(topic) = self.topics.pop_front() else { return Next::Done };
-                let was_plain = self.memory.plain.remove(&topic);
-                self.current = Some(TopicSync::new(topic, copies, self.rules.clone(), was_plain));
-                continue;
-            };
-            if let Some((side, call)) = sync.poll_call(copies) {
-                let name = || sync.topic().downstream.clone();
-                self.memory.joined = sync.joined().map(|group| (name(), group));
-                self.must_leave = false;
-                return Next::Call(side, call);
-            }
-            (self.must_leave, self.retries) = (true, 0);
-            if sync.is_done() {
-                self.end_topic();
-            }
+    pub async fn run(self) -> Report {
+        let left_over = self.memory.joined.borrow().clone();
+        side_by_side(&left_over, async |membership| self.leave(membership).await).await;
+        let topics: Vec<TopicPlan> = self.scope.copies.borrow().topics().cloned().collect();
+        let mut report = Report::default();
+        for part in side_by_side(&topics, async |topic| self.sync_topic(topic).await).await {
+            report.extend(part);
+        }
+        if !self.memory.joined.borrow().is_empty() {
+            self.scope.destination.close().await;
+        }
+        report.problems.extend(self.problem.into_inner());
+        report
+    }
+
+    async fn sync_topic(&self, topic: &TopicPlan) -> Report {
+        let was_plain = self.memory.plain.borrow_mut().remove(topic);
+        let (report, is_plain) = TopicSync::new(self, topic).run(was_plain).await;
+        if is_plain {
+            self.memory.plain.borrow_mut().insert(topic.clone());
+        }
+        report
+    }
+
+    pub fn cluster(&self, side: Side) -> &'a A {
+        match side {
+            Side::Upstream => self.scope.upstream,
+            Side::Downstream => self.scope.destination,
         }
     }
 
-    pub fn handle_ending(&mut self, ending: Ending) {
-        let error = refusal(&ending);
-        let pause = PAUSES_MS.get(self.retries).copied().map(Duration::from_millis);
-        let retries = |error| match &mut self.current {
-            Some(sync) if !self.must_leave => sync.retries(error),
-            _ => is_busy(error),
-        };
-        if let Some(pause) = pause
-            && error.is_some_and(retries)
-        {
-            (self.first, self.retries) = (Some(Next::Sleep(pause)), self.retries + 1);
-        } else if self.must_leave {
-            self.handle_leave(&ending);
-        } else if let Some(sync) = &mut self.current {
-            if let Err(RequestError::Unreachable(error)) = ending {
-                self.report.problems.push(error.to_string());
-                return self.stop();
-            }
-            sync.handle_ending(ending);
+    /// Makes a request, unless the pass is ending. A cluster that cannot be reached ends the pass.
+    pub async fn request<T>(
+        &self,
+        request: impl Future<Output = Result<T, AdminError>>,
+    ) -> Result<T, Interruption> {
+        if self.problem.get().is_some() || (self.scope.is_cancelled)() {
+            return Err(Interruption::PassEnded);
         }
+        request.await.map_err(|error| match &error.cause {
+            AdminErrorCause::Unreachable(cause) => {
+                self.problem.get_or_init(|| cause.to_string());
+                Interruption::PassEnded
+            }
+            _ => Interruption::Failed(error),
+        })
     }
 
-    fn handle_leave(&mut self, ending: &Ending) {
-        let is_out = refusal(ending).is_some_and(|error| {
-            // A user without the grant has not joined either.
-            error.is_not_found() || error.is_unauthorized() || NOT_A_MEMBER.contains(&error.code)
+    /// Makes a request for each item side by side, and begins no more once one has failed.
+    pub async fn request_each<I, T>(
+        &self,
+        items: impl IntoIterator<Item = I>,
+        request: impl AsyncFn(I) -> Result<T, AdminError>,
+    ) -> Result<Vec<T>, Interruption> {
+        let has_failed = Cell::new(false);
+        let answers = side_by_side(items, async |item| {
+            if has_failed.get() {
+                return None;
+            }
+            Some(self.request(request(item)).await.inspect_err(|_| has_failed.set(true)))
         });
-        let Some((topic, group)) = self.memory.joined.take() else { return };
-        if ending.is_ok() || is_out {
+        answers.await.into_iter().flatten().collect()
+    }
+
+    /// [`Pass::leave`] must follow, also if this fails.
+    pub async fn join(&self, membership: &Membership) -> Result<(), Interruption> {
+        let Membership { topic: TopicName { stream, topic }, group } = membership.clone();
+        let join = async {
+            self.memory.joined.borrow_mut().insert(membership.clone());
+            self.scope.destination.call(&Call::JoinGroup { stream, topic, group }).await
+        };
+        self.request(join).await.map(drop)
+    }
+
+    /// Leaves the group if it was joined. After a failure the pass ends, and the next one tries
+    /// again before it does anything else.
+    pub async fn leave(&self, membership: &Membership) {
+        if !self.memory.joined.borrow().contains(membership) {
             return;
         }
-        let why = describe(ending, Side::Downstream, &topic, Right::ReadTopic);
-        self.stop();
-        self.report.problems.push(format!("leaving group {group:?}: {why}"));
-        (self.memory.joined, self.must_leave) = (Some((topic, group)), false);
-        self.first = Some(Next::Disconnect);
-    }
-
-    /// Ends the pass early, between two calls. It still leaves its group.
-    pub fn stop(&mut self) {
-        if self.current.is_some() || !self.topics.is_empty() {
-            self.topics.clear();
-            self.end_topic();
-            self.must_leave = true;
+        let Membership { topic: TopicName { stream, topic }, group } = membership.clone();
+        let left = self.scope.destination.call(&Call::LeaveGroup { stream, topic, group }).await;
+        let is_no_member = |error: &AdminError| {
+            error.refusal().is_some_and(|error| {
+                // A user without the grant has not joined either.
+                error.is_not_found()
+                    || error.is_unauthorized()
+                    || NOT_A_MEMBER.contains(&error.code)
+            })
+        };
+        match left {
+            Err(error) if !is_no_member(&error) => {
+                let why = describe(&error, Side::Downstream, &membership.topic);
+                self.problem.get_or_init(|| format!("leaving group {:?}: {why}", membership.group));
+            }
+            _ => drop(self.memory.joined.borrow_mut().remove(membership)),
         }
-    }
-
-    fn end_topic(&mut self) {
-        let Some(sync) = self.current.take() else { return };
-        self.memory.plain.extend(sync.is_plain().then(|| sync.topic().clone()));
-        self.report.groups.extend(sync.report.groups);
-        self.report.orphans.extend(sync.report.orphans);
-        self.report.has_shorter_copy |= sync.report.has_shorter_copy;
-        self.report.wider.extend(sync.report.wider);
-        self.report.problems.extend(sync.report.problems);
-    }
-
-    pub fn into_report(self) -> Report {
-        self.finish().0
-    }
-
-    pub(super) fn finish(self) -> (Report, Memory) {
-        (self.report, self.memory)
     }
 }

@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-use super::Ending;
+use crate::admin_client::AdminError;
 use crate::batch::TopicName;
 use crate::control::provision::Side;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Consumer;
-use crate::shard::event::{Failure, RequestError};
 use crate::status::offsets::OffsetCounts;
 use crate::status::readiness::{Readiness, kind, list};
 
@@ -104,6 +103,15 @@ impl GroupReport {
 }
 
 impl Report {
+    /// Adds the report of another topic.
+    pub(super) fn extend(&mut self, other: Report) {
+        self.groups.extend(other.groups);
+        self.orphans.extend(other.orphans);
+        self.wider.extend(other.wider);
+        self.has_shorter_copy |= other.has_shorter_copy;
+        self.problems.extend(other.problems);
+    }
+
     /// The problems, then the failed groups. Names are escaped.
     pub fn failures(&self) -> impl Iterator<Item = String> {
         let failed = self.groups.iter().filter(|it| matches!(it.outcome, Outcome::Failed(_)));
@@ -212,27 +220,12 @@ impl fmt::Display for GroupReport {
     }
 }
 
-pub(super) fn refusal(ending: &Ending) -> Option<ServerError> {
-    match ending {
-        Err(RequestError::Failed(Failure::Refused(code))) => Some(ServerError { code: *code }),
-        _ => None,
-    }
-}
-
-/// Whether a busy server has refused the call or left its outcome open. Any call may be repeated.
-pub(super) fn is_busy(error: ServerError) -> bool {
-    error.is_not_accepted() || error.is_unknown_outcome()
-}
-
-/// Why a call about `topic` has failed. It needs `right` there.
-pub(super) fn describe(ending: &Ending, side: Side, topic: &TopicName, right: Right) -> String {
-    let why = match ending {
-        _ if refusal(ending).is_some_and(ServerError::is_unauthorized) => {
-            right.lacking(&topic.stream, &topic.topic)
-        }
-        Err(RequestError::Unreachable(error)) => error.to_string(),
-        Err(RequestError::Failed(failure)) => failure.to_string(),
-        Ok(_) => "a reply of another kind".to_owned(),
+/// Why a request about `topic` has failed. The right to read a topic includes every other right
+/// that a pass needs.
+pub(super) fn describe(error: &AdminError, side: Side, topic: &TopicName) -> String {
+    let why = match error.refusal().is_some_and(ServerError::is_unauthorized) {
+        true => Right::ReadTopic.lacking(&topic.stream, &topic.topic),
+        false => error.cause.to_string(),
     };
     match side {
         Side::Upstream => format!("upstream: {why}"),

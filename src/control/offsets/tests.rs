@@ -1,16 +1,24 @@
 //! The translation, and passes over two model servers. The simulator has the real wire and faults.
 
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::copies::{Copied, Translated};
 use super::report::Outcome;
 use super::*;
+use crate::admin_client::MAX_IN_FLIGHT;
+use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::batch::{MAX_PIECES, OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
-use crate::iggy_wire::management::GroupInfo;
+use crate::control::provision::Side;
+use crate::iggy_wire::management::{Answer, Call, GroupInfo};
 use crate::iggy_wire::{Reply, Request, TopicInfo};
-use crate::shard::event::Failure;
-use crate::time::{Millis, Now};
+use crate::shard::event::{Failure, RequestError};
+use crate::time::Now;
+
+type Ending = Result<Answer, RequestError>;
+
+const SIDES: [Side; 2] = [Side::Upstream, Side::Downstream];
 
 fn copied(map: OffsetMap, position: u64) -> Copied {
     Copied { epoch: 0, position, map, created_at: (1, 1) }
@@ -139,35 +147,45 @@ impl Servers {
         Ok(Answer::Done)
     }
 
-    /// `before` sees each call first, and may answer it.
+    /// Runs `work` against the servers. `before` sees each call first, and may answer it. The work
+    /// is cancelled from call number `cancel_at` on.
+    fn serve<T>(
+        &mut self,
+        copies: &RefCell<Copies>,
+        cancel_at: usize,
+        work: impl AsyncFnOnce(&SyncScope<'_, QueuedAdmin>) -> T,
+        mut before: impl FnMut(&mut Servers, Side, &Call) -> Option<Ending>,
+    ) -> T {
+        let [upstream, destination] = &["east", "west"].map(QueuedAdmin::new);
+        let answered = Cell::new(0);
+        let is_cancelled = &|| answered.get() >= cancel_at;
+        let scope = SyncScope { upstream, destination, copies, is_cancelled };
+        self.calls.clear();
+        run_by_round_trips(&[upstream, destination], work(&scope), |calls| {
+            for (side, queued) in calls {
+                let ending = before(self, SIDES[side], &queued.call);
+                let ending =
+                    ending.unwrap_or_else(|| self.answer(SIDES[side], queued.call.clone()));
+                queued.answer(ending);
+                answered.set(answered.get() + 1);
+            }
+        })
+    }
+
     fn pass(
         &mut self,
         is_dry: bool,
         mut before: impl FnMut(&mut Servers, &Call) -> Option<Ending>,
     ) -> Report {
-        let copies = copies(1, 10);
-        let mut pass = Pass::new(&copies, Rules { is_dry, ..Rules::default() });
-        loop {
-            match pass.poll_next(&copies) {
-                Next::Call(side, call) => {
-                    let ending = before(self, &call).unwrap_or_else(|| self.answer(side, call));
-                    pass.handle_ending(ending);
-                }
-                Next::Sleep(_) | Next::Disconnect => {}
-                Next::Done => return pass.into_report(),
-            }
-        }
+        let rules = Rules { is_dry, ..Rules::default() };
+        let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
+        self.serve(&copies(1, 10), usize::MAX, pass, |servers, _, call| before(servers, call))
     }
 
-    /// One round, which rests from call number `rest_at` on.
-    fn round(&mut self, rounds: &mut Rounds, copies: &Copies, rest_at: usize) {
-        let mono = Millis(rounds.figures().rounds * 1_000);
-        self.calls.clear();
-        while let Next::Call(side, call) =
-            rounds.poll_next(Now { mono, ..Now::default() }, copies, self.calls.len() >= rest_at)
-        {
-            rounds.handle_ending(self.answer(side, call));
-        }
+    /// One round, which is cancelled from call number `cancel_at` on.
+    fn round(&mut self, rounds: &Rounds, copies: &RefCell<Copies>, cancel_at: usize) {
+        let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
+        self.serve(copies, cancel_at, round, |_, _, _| None);
     }
 }
 
@@ -191,16 +209,16 @@ fn plan(number: usize) -> TopicPlan {
     TopicPlan { upstream: name.clone(), downstream: name }
 }
 
-fn copies(topics: usize, position: u64) -> Copies {
+fn copies(topics: usize, position: u64) -> RefCell<Copies> {
     let mut copies = Copies::default();
     for number in 0..topics {
         copies.set(plan(number), 0, Some(copied(OffsetMap::starting(0, 10), position)));
     }
-    copies
+    RefCell::new(copies)
 }
 
 fn rounds() -> Rounds {
-    Rounds::new(Duration::from_secs(1), Rules::default())
+    Rounds::new(Rules::default())
 }
 
 #[test]
@@ -258,20 +276,22 @@ fn a_group_with_members_is_active_only_while_it_is_behind() {
 fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
     for moment in 0..13 {
         let mut servers = Servers::new();
-        servers.round(&mut rounds(), &copies(1, 10), moment);
+        servers.round(&rounds(), &copies(1, 10), moment);
         assert!(!servers.g(Side::Downstream).is_joined, "stopped at call {moment}");
 
-        let (mut servers, mut rounds, copies) = (Servers::new(), rounds(), copies(1, 10));
-        while let Next::Call(side, call) = rounds.poll_next(Now::default(), &copies, false) {
-            let is_leave = matches!(call, Call::LeaveGroup { .. });
+        let (mut servers, rounds, copies) = (Servers::new(), rounds(), copies(1, 10));
+        let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
+        servers.serve(&copies, usize::MAX, round, |servers, side, call| {
             let is_lost = servers.calls.len() == moment;
-            let ending = if is_lost && is_leave { refused(57) } else { servers.answer(side, call) };
-            let lost = || Err(RequestError::Failed(Failure::TimedOut));
-            rounds.handle_ending(if is_lost { lost() } else { ending });
-        }
-        rounds.poll_next(Now::default(), &copies, false);
+            if is_lost && matches!(call, Call::LeaveGroup { .. }) {
+                servers.calls.push((side, call.clone()));
+            } else if is_lost {
+                let _ = servers.answer(side, call.clone());
+            }
+            is_lost.then_some(Err(RequestError::Failed(Failure::TimedOut)))
+        });
         assert!(rounds.condition().is_some(), "call {moment} failed");
-        servers.round(&mut rounds, &copies, usize::MAX);
+        servers.round(&rounds, &copies, usize::MAX);
         let there = servers.g(Side::Downstream);
         assert_eq!((there.offset, there.is_joined), (Some(14), false), "call {moment} failed");
         assert!(rounds.condition().is_none());
@@ -280,20 +300,20 @@ fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
 
 #[test]
 fn an_offset_ahead_of_the_copy_is_capped_and_finished_later() {
-    let (mut servers, mut rounds) = (Servers::new(), rounds());
-    servers.round(&mut rounds, &copies(1, 2), usize::MAX);
+    let (mut servers, rounds) = (Servers::new(), rounds());
+    servers.round(&rounds, &copies(1, 2), usize::MAX);
     assert_eq!((servers.g(Side::Downstream).offset, rounds.figures().groups.behind), (Some(11), 1));
-    servers.round(&mut rounds, &copies(1, 9), usize::MAX);
+    servers.round(&rounds, &copies(1, 9), usize::MAX);
     assert_eq!((servers.g(Side::Downstream).offset, rounds.figures().groups.synced), (Some(14), 1));
 }
 
 #[test]
 fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
-    let (mut servers, mut rounds, many) = (Servers::default(), rounds(), copies(100, 10));
-    (0..2).for_each(|_| servers.round(&mut rounds, &many, usize::MAX));
+    let (mut servers, rounds, many) = (Servers::default(), rounds(), copies(100, 10));
+    (0..2).for_each(|_| servers.round(&rounds, &many, usize::MAX));
     assert!(servers.calls.len() == 100 && servers.calls.iter().all(|it| it.0 == Side::Upstream));
     servers.g(Side::Downstream).offset = Some(12);
-    (0..6).for_each(|_| servers.round(&mut rounds, &copies(1, 10), usize::MAX));
+    (0..6).for_each(|_| servers.round(&rounds, &copies(1, 10), usize::MAX));
     assert_eq!(rounds.checked().report().warnings[0].kind, "group_only_at_destination");
     assert_eq!(servers.g(Side::Downstream).offset, Some(12));
 }
@@ -301,10 +321,10 @@ fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round()
 #[test]
 fn a_group_is_ahead_only_of_an_exact_position_and_the_daemon_never_rewinds_it() {
     for (upstream, position, ahead) in [(Some(4), 10, 1), (None, 10, 1), (Some(9), 5, 0)] {
-        let (mut servers, mut rounds) = (Servers::new(), rounds());
+        let (mut servers, rounds) = (Servers::new(), rounds());
         servers.g(Side::Upstream).offset = upstream;
         servers.g(Side::Downstream).offset = Some(17);
-        servers.round(&mut rounds, &copies(1, position), usize::MAX);
+        servers.round(&rounds, &copies(1, position), usize::MAX);
         assert_eq!((rounds.figures().groups.ahead, rounds.figures().groups.synced), (ahead, 0));
         assert!(servers.calls.iter().all(|(_, call)| call.is_read()));
     }
@@ -319,14 +339,14 @@ fn nothing_is_written_for_a_replaced_topic_or_under_an_old_epoch() {
         assert!(failures[0].ends_with("the topic was deleted or replaced"), "{failures:?}");
         assert!(servers.groups[1].is_empty());
     }
-    let (mut servers, mut copies) = (Servers::new(), copies(1, 10));
-    let mut pass = Pass::new(&copies, Rules::default());
-    while let Next::Call(side, call) = pass.poll_next(&copies) {
+    let (mut servers, copies, rules) = (Servers::new(), copies(1, 10), Rules::default());
+    let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
+    let report = servers.serve(&copies, usize::MAX, pass, |_, _, _| {
         let refilled = Copied { epoch: 1, ..copied(OffsetMap::starting(3, 0), 10) };
-        copies.set(plan(0), 0, Some(refilled));
-        pass.handle_ending(servers.answer(side, call));
-    }
-    assert_eq!((servers.g(Side::Downstream).offset, pass.into_report().counts().behind), (None, 1));
+        copies.borrow_mut().set(plan(0), 0, Some(refilled));
+        None
+    });
+    assert_eq!((servers.g(Side::Downstream).offset, report.counts().behind), (None, 1));
 }
 
 #[test]
@@ -341,5 +361,84 @@ fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
         let there = servers.g(Side::Downstream);
         assert_eq!((there.offset, there.is_joined), (offset, false));
         assert_eq!(report.counts().failed, u64::from(offset.is_none()));
+    }
+}
+
+#[test]
+fn a_group_is_joined_again_when_its_connection_has_ended() {
+    let mut servers = Servers::new();
+    let report = servers.pass(false, |servers, _| {
+        if servers.calls.len() == 9 {
+            assert!(std::mem::take(&mut servers.g(Side::Downstream).is_joined));
+        }
+        None
+    });
+    let there = servers.g(Side::Downstream);
+    assert_eq!((there.offset, there.is_joined, report.counts().synced), (Some(14), false, 1));
+}
+
+/// A pass over 20 topics of 12 partitions with 5 groups each, all of which must move. It is
+/// cancelled after `cancel_after` round trips. Returns its report and its round trips, given that
+/// one round trip answers a window of calls at each cluster.
+fn large_pass(cancel_after: usize) -> (Report, usize) {
+    let copies = &RefCell::new(Copies::default());
+    for (topic, partition) in (0..20).flat_map(|topic| (0..12).map(move |id| (topic, id))) {
+        let copied = copied(OffsetMap::starting(0, 10), 10);
+        copies.borrow_mut().set(plan(topic), partition, Some(copied));
+    }
+    let [upstream, destination] = &["east", "west"].map(QueuedAdmin::new);
+    let (round_trips, rules) = (Cell::new(0), Rules::default());
+    let is_cancelled = &|| round_trips.get() >= cancel_after;
+    let scope = SyncScope { upstream, destination, copies, is_cancelled };
+    let mut joined = BTreeSet::new();
+    let report = run_by_round_trips(&[upstream, destination], sync_once(&scope, &rules), |calls| {
+        round_trips.set(round_trips.get() + calls.len().div_ceil(MAX_IN_FLIGHT));
+        let mut offsets_in_flight = BTreeSet::new();
+        for (side, queued) in calls {
+            if let Call::Offset { topic, consumer, partition, .. }
+            | Call::StoreOffset { topic, consumer, partition, .. } = &queued.call
+            {
+                assert!(offsets_in_flight.insert((topic.clone(), consumer.name(), *partition)));
+            }
+            let answer = match queued.call.clone() {
+                Call::Groups { topic, .. } => {
+                    let group = |number| {
+                        let name = format!("g{number}");
+                        let is_joined = joined.contains(&(topic.clone(), name.as_str().into()));
+                        GroupInfo { name, members: is_joined.into(), may_be_external: false }
+                    };
+                    Answer::Groups((0..5).map(group).collect())
+                }
+                Call::Offset { .. } => Answer::Offset((side == 0).then_some(4)),
+                Call::Plain(_) => Answer::Plain(Reply::Topic(Some(topic_info(1)))),
+                Call::JoinGroup { topic, group, .. } => {
+                    assert!(joined.insert((topic, group)));
+                    Answer::Done
+                }
+                Call::LeaveGroup { topic, group, .. } => {
+                    assert!(joined.remove(&(topic, group)));
+                    Answer::Done
+                }
+                _ => Answer::Done,
+            };
+            queued.answer(Ok(answer));
+        }
+    });
+    assert!(joined.is_empty(), "cancelled after {cancel_after} round trips");
+    (report, round_trips.get())
+}
+
+#[test]
+fn twelve_hundred_offsets_move_in_few_round_trips_with_one_request_for_each() {
+    let (report, round_trips) = large_pass(usize::MAX);
+    assert_eq!(report.groups.iter().map(|group| group.moves.len()).sum::<usize>(), 1200);
+    assert!(round_trips <= 60, "{round_trips} round trips");
+}
+
+#[test]
+fn a_cancelled_pass_leaves_all_its_groups() {
+    for cancel_after in [20, 25, 30, 40] {
+        let (report, _) = large_pass(cancel_after);
+        assert!(report.counts().synced < 100, "cancelled after {cancel_after} round trips");
     }
 }

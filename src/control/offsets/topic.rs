@@ -1,34 +1,24 @@
-//! One topic in one pass: reads its consumers upstream, and then compares and moves each one at the
-//! destination.
+//! One topic in one pass: reads the offsets of all its consumers upstream, and then compares and
+//! moves them at the destination.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::copies::{Copied, Copies, Translated};
+use super::copies::{Copied, Translated};
 use super::group::{GroupSync, IfAhead, Wanted};
-use super::report::{GroupReport, Outcome, Report, WiderCopy, describe, is_busy, refusal};
-use super::{Ending, Rules};
+use super::pass::{Interruption, Pass};
+use super::report::{GroupReport, Outcome, Report, WiderCopy, describe};
+use crate::admin_client::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::grants::Right;
-use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
-use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
+use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::management::{Consumer, GroupInfo};
 
 /// Groups whose names begin so are this program's marks.
 const OWN_PREFIX: &str = "tidegate.";
-
-#[derive(Clone, Copy)]
-enum Step {
-    List,
-    /// Reads the first unread consumer's offset in the partition with this index, or its external
-    /// offset.
-    Read(usize, bool),
-    /// Comes after the reads, so that they are known to be of the topic that was copied.
-    Identify(Side),
-    ListDestination,
-    Advance,
-}
+/// The most groups of one topic that are moved at once. Each may store an offset in the same
+/// partition, and a replicated partition of 0.9 queues only so many writes.
+const GROUPS_AT_ONCE: usize = 32;
 
 struct Group {
     report: GroupReport,
@@ -42,148 +32,186 @@ struct Group {
     is_orphan: bool,
 }
 
-pub(super) struct TopicSync {
-    topic: TopicPlan,
-    /// As they were before any offset was read.
-    partitions: Vec<(u32, Option<Copied>)>,
-    rules: Arc<Rules>,
-    /// Nothing was found at the destination lately, so only consumers are a reason to ask it.
-    was_plain: bool,
-    step: Step,
-    unread: VecDeque<Group>,
-    read: VecDeque<Group>,
-    upstream_groups: BTreeSet<String>,
-    /// Upstream's and the destination's.
-    infos: [Option<TopicInfo>; 2],
-    current: Option<(GroupSync, Group)>,
-    pub report: Report,
+/// One offset to read upstream.
+#[derive(Clone, Copy)]
+struct OffsetRead {
+    /// The indexes into [`TopicSync::groups`] and [`TopicSync::partitions`].
+    group: usize,
+    partition: usize,
+    is_external: bool,
 }
 
-impl TopicSync {
-    pub fn new(topic: TopicPlan, copies: &Copies, rules: Arc<Rules>, was_plain: bool) -> TopicSync {
+/// Why a topic is given up for this pass.
+enum TopicStop {
+    Interrupted(Side, Interruption),
+    /// Every consumer of the topic gets this outcome.
+    GaveUp(Outcome),
+}
+
+pub(super) struct TopicSync<'a, A> {
+    pass: &'a Pass<'a, A>,
+    topic: &'a TopicPlan,
+    /// As they were before any offset was read.
+    partitions: Vec<(u32, Option<Copied>)>,
+    groups: Vec<Group>,
+    upstream_groups: BTreeSet<String>,
+    /// The destination has shown the topic.
+    has_seen_destination: bool,
+    report: Report,
+}
+
+impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
+    pub fn new(pass: &'a Pass<'a, A>, topic: &'a TopicPlan) -> Self {
         TopicSync {
-            partitions: copies.partitions(&topic),
+            pass,
             topic,
-            rules,
-            was_plain,
-            step: Step::List,
-            unread: VecDeque::new(),
-            read: VecDeque::new(),
+            partitions: pass.scope.copies.borrow().partitions(topic),
+            groups: Vec::new(),
             upstream_groups: BTreeSet::new(),
-            infos: [None, None],
-            current: None,
+            has_seen_destination: false,
             report: Report::default(),
         }
     }
 
-    pub fn topic(&self) -> &TopicPlan {
-        &self.topic
-    }
-
-    /// The group that the destination may count this session a member of.
-    pub fn joined(&self) -> Option<Arc<str>> {
-        let (sync, _) = self.current.as_ref()?;
-        sync.has_joined.then(|| sync.report.consumer.name())
-    }
-
-    pub fn is_done(&self) -> bool {
-        matches!(self.step, Step::Advance) && self.read.is_empty() && self.current.is_none()
-    }
-
-    /// Whether the destination is known to have nothing to report about the topic.
-    pub fn is_plain(&self) -> bool {
+    /// Also returns whether the topic is plain: it has no consumers, and the destination is known
+    /// to have nothing to report about it. If it `was_plain` lately, only consumers are a reason to
+    /// ask the destination.
+    pub async fn run(mut self, was_plain: bool) -> (Report, bool) {
+        let outcome = match self.sync(was_plain).await {
+            Ok(()) => Outcome::Synced,
+            Err(TopicStop::GaveUp(outcome)) => outcome,
+            Err(TopicStop::Interrupted(_, Interruption::PassEnded)) => return (self.report, false),
+            Err(TopicStop::Interrupted(side, Interruption::Failed(error))) => {
+                let why = describe(&error, side, self.name(side));
+                if self.groups.is_empty() {
+                    let topic = self.topic.upstream.to_string();
+                    self.report.problems.push(format!("groups of {}: {why}", topic.escape_debug()));
+                }
+                Outcome::Failed(why)
+            }
+        };
+        for mut group in std::mem::take(&mut self.groups) {
+            group.report.note(outcome.clone());
+            self.record(group);
+        }
         let Report { groups, orphans, wider, problems, .. } = &self.report;
         let is_empty = groups.len() + orphans.len() + wider.len() + problems.len() == 0;
-        self.is_done() && is_empty && (self.was_plain || self.infos[1].is_some())
+        (self.report, is_empty && (was_plain || self.has_seen_destination))
     }
 
-    /// `None` after each group, so that the caller can leave it, and at the end.
-    pub fn poll_call(&mut self, copies: &Copies) -> Option<(Side, Call)> {
-        let side = self.side();
-        let TopicName { stream, topic } = self.name(side).clone();
-        let call = match self.step {
-            Step::List | Step::ListDestination => Call::Groups { stream, topic },
-            Step::Read(at, is_external) => {
-                let consumer = self.unread.front()?.report.consumer.of_kind(is_external);
-                Call::Offset { stream, topic, consumer, partition: self.partitions[at].0 }
+    async fn sync(&mut self, was_plain: bool) -> Result<(), TopicStop> {
+        let groups = match self.list_groups(Side::Upstream).await {
+            // The feeds report a missing topic.
+            Err(TopicStop::Interrupted(_, Interruption::Failed(error))) if error.is_not_found() => {
+                return Ok(());
             }
-            Step::Identify(_) => Call::Plain(Request::Topic { stream, topic }),
-            Step::Advance => return self.advance(copies).map(|call| (side, call)),
+            groups => groups?,
         };
-        Some((side, call))
+        self.handle_groups(groups);
+        self.read_offsets().await?;
+        let is_halted = !self.partitions.is_empty() && self.copied().next().is_none();
+        if is_halted || (was_plain && self.groups.is_empty()) {
+            return Err(TopicStop::GaveUp(Outcome::Behind));
+        }
+        // The lookups follow the reads, so that those are known to be of the topic that was copied.
+        let original = self.identify(Side::Upstream).await?;
+        let copy = self.identify(Side::Downstream).await?;
+        self.has_seen_destination = true;
+        self.compare_topics(&original, &copy);
+        if self.partitions.is_empty() {
+            return Err(TopicStop::GaveUp(Outcome::Behind));
+        }
+        let there = self.list_groups(Side::Downstream).await?;
+        self.handle_members(&there);
+        let groups = std::mem::take(&mut self.groups);
+        let advance = async |group| self.advance(group, &copy).await;
+        let advanced = side_by_side_at_most(GROUPS_AT_ONCE, groups, advance).await;
+        self.groups = advanced.into_iter().flatten().collect();
+        Ok(())
     }
 
-    fn advance(&mut self, copies: &Copies) -> Option<Call> {
-        if self.current.is_none() {
-            let (mut group, info) = (self.read.pop_front()?, self.infos[1].as_ref()?);
-            // A partition that retention has emptied takes no offset, and needs none.
-            let is_emptied = |it: &Wanted| {
-                let row = info.partition(it.partition).filter(|row| row.messages_count == 0);
-                !it.is_external && row.is_some_and(|row| row.end() > it.offset.unwrap_or(0))
-            };
-            group.wanted.retain(|it| group.is_orphan || !is_emptied(it));
-            let if_ahead = match group.is_orphan {
-                true => IfAhead::Keep,
-                false => self.rules.if_ahead(&group.report.consumer),
-            };
-            let (topic, rules) =
-                ((self.topic.clone(), info.created_at), (self.rules.is_dry, if_ahead));
-            let mut sync = GroupSync::new(topic, group.report.clone(), &group.wanted, rules);
-            sync.has_members = group.has_members;
-            self.current = Some((sync, group));
-        }
-        let call = self.current.as_mut()?.0.poll_call(copies);
-        if let Some((sync, group)) = self.current.take_if(|_| call.is_none()) {
-            self.finish(Group { report: sync.report, ..group });
-        }
-        call
+    async fn list_groups(&self, side: Side) -> Result<Vec<GroupInfo>, TopicStop> {
+        let listed = self.pass.request(self.pass.cluster(side).groups(self.name(side))).await;
+        listed.map_err(|why| TopicStop::Interrupted(side, why))
     }
 
-    fn finish(&mut self, Group { report, next, is_orphan, .. }: Group) {
+    async fn read_offsets(&mut self) -> Result<(), TopicStop> {
+        let mut reads = Vec::new();
+        for (group, Group { may_be_external, .. }) in self.groups.iter().enumerate() {
+            for partition in 0..self.partitions.len() {
+                let read = OffsetRead { group, partition, is_external: false };
+                reads.push(read);
+                reads.extend(may_be_external.then_some(OffsetRead { is_external: true, ..read }));
+            }
+        }
+        let answers = self.pass.request_each(&reads, async |read| self.read_offset(read).await);
+        let answers = answers.await.map_err(|why| TopicStop::Interrupted(Side::Upstream, why))?;
+        for (read, answer) in reads.into_iter().zip(answers) {
+            let (id, copied) = &mut self.partitions[read.partition];
+            if answer.is_none() {
+                *copied = None;
+            }
+            let group = &mut self.groups[read.group];
+            group.handle_offset(*id, copied.as_ref(), read.is_external, answer.flatten());
+        }
+        Ok(())
+    }
+
+    /// `None` if upstream lacks the partition, which its feed reports.
+    async fn read_offset(&self, read: &OffsetRead) -> Result<Option<Option<u64>>, AdminError> {
+        let consumer = self.groups[read.group].report.consumer.of_kind(read.is_external);
+        let partition = self.partitions[read.partition].0;
+        match self.pass.scope.upstream.offset(&self.topic.upstream, partition, consumer).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            stored => stored.map(Some),
+        }
+    }
+
+    /// Looks the topic up, and fails unless it is the one that the copies belong to.
+    async fn identify(&self, side: Side) -> Result<TopicInfo, TopicStop> {
+        let info = self.pass.request(self.pass.cluster(side).topic(self.name(side))).await;
+        let info = info.map_err(|why| TopicStop::Interrupted(side, why))?;
+        let seen = info.as_ref().map(|info| info.created_at);
+        let known = |copied: &Copied| [copied.created_at.0, copied.created_at.1][side as usize];
+        if self.copied().any(|(_, copied)| Some(known(copied)) != seen) {
+            let name = if side == Side::Upstream { "upstream" } else { "destination" };
+            let why = format!("{name}: the topic was deleted or replaced");
+            return Err(TopicStop::GaveUp(Outcome::Failed(why)));
+        }
+        info.ok_or(TopicStop::GaveUp(Outcome::Behind))
+    }
+
+    /// Moves one consumer in the destination topic `copy`. `None` if the pass has ended first.
+    async fn advance(&self, mut group: Group, copy: &TopicInfo) -> Option<Group> {
+        // A partition that retention has emptied takes no offset, and needs none.
+        let is_emptied = |wanted: &Wanted| {
+            let row = copy.partition(wanted.partition).filter(|row| row.messages_count == 0);
+            !wanted.is_external && row.is_some_and(|row| row.end() > wanted.offset.unwrap_or(0))
+        };
+        group.wanted.retain(|wanted| group.is_orphan || !is_emptied(wanted));
+        let if_ahead = match group.is_orphan {
+            true => IfAhead::Keep,
+            false => self.pass.rules.if_ahead(&group.report.consumer),
+        };
+        let sync = GroupSync {
+            pass: self.pass,
+            topic: self.topic,
+            created_at: copy.created_at,
+            if_ahead,
+            has_members: group.has_members,
+            report: group.report,
+        };
+        group.report = sync.run(&group.wanted).await?;
+        Some(group)
+    }
+
+    fn record(&mut self, Group { report, next, is_orphan, .. }: Group) {
         let is_unused = next.is_empty() && report.ahead.is_empty() && report.moves.is_empty();
         let is_group = matches!(report.consumer, Consumer::Group(_));
         if is_orphan {
             self.report.orphans.extend((!is_unused).then_some(report));
         } else if is_group || !is_unused || report.outcome > Outcome::Behind {
             self.report.groups.push(report);
-        }
-    }
-
-    /// Prepares another attempt if the refusal may pass.
-    pub fn retries(&mut self, error: ServerError) -> bool {
-        self.current.as_mut().map_or(is_busy(error), |(sync, _)| sync.retries(error))
-    }
-
-    pub fn handle_ending(&mut self, ending: Ending) {
-        if let Some((sync, _)) = &mut self.current {
-            return sync.handle_ending(ending);
-        }
-        // The feeds report a missing topic or partition.
-        let is_missing = refusal(&ending).is_some_and(ServerError::is_not_found);
-        match (self.step, ending) {
-            (Step::List, Ok(Answer::Groups(groups))) => self.handle_groups(groups),
-            (Step::List, _) if is_missing => self.step = Step::Advance,
-            (Step::Read(at, is_external), Ok(Answer::Offset(stored))) => {
-                self.handle_offset(at, is_external, stored);
-            }
-            (Step::Read(at, is_external), _) if is_missing => {
-                self.partitions[at].1 = None;
-                self.handle_offset(at, is_external, None);
-            }
-            (Step::Identify(side), Ok(Answer::Plain(Reply::Topic(info)))) => {
-                self.handle_topic(side, info);
-            }
-            (Step::Identify(side), _) if is_missing => self.handle_topic(side, None),
-            (Step::ListDestination, Ok(Answer::Groups(groups))) => self.handle_members(&groups),
-            (_, ending) => {
-                let side = self.side();
-                let why = describe(&ending, side, self.name(side), Right::ReadTopic);
-                if self.unread.is_empty() && self.read.is_empty() {
-                    let topic = self.topic.upstream.to_string();
-                    self.report.problems.push(format!("groups of {}: {why}", topic.escape_debug()));
-                }
-                self.end(&Outcome::Failed(why));
-            }
         }
     }
 
@@ -197,31 +225,14 @@ impl TopicSync {
         for GroupInfo { name, members, may_be_external } in groups {
             if !name.starts_with(OWN_PREFIX) {
                 let mut group = self.group(Consumer::Group(name.as_str().into()));
-                (group.may_be_external, group.report.is_in_use) = (may_be_external, members > 0);
-                self.unread.push_back(group);
+                group.may_be_external = may_be_external;
+                group.report.is_in_use = members > 0;
+                self.groups.push(group);
                 self.upstream_groups.insert(name);
             }
         }
-        let standalone: Vec<_> =
-            self.rules.standalone.iter().map(|it| self.group(it.clone())).collect();
-        self.unread.extend(standalone);
-        if self.partitions.is_empty() {
-            self.read = std::mem::take(&mut self.unread);
-        }
-        self.read_next_group();
-    }
-
-    fn handle_offset(&mut self, at: usize, is_external: bool, stored: Option<u64>) {
-        let (partition, copied) = &self.partitions[at];
-        let Some(group) = self.unread.front_mut() else { return };
-        group.handle_offset((*partition, copied.as_ref()), is_external, stored);
-        if group.may_be_external && !is_external {
-            self.step = Step::Read(at, true);
-        } else if at + 1 < self.partitions.len() {
-            self.step = Step::Read(at + 1, false);
-        } else {
-            self.read.extend(self.unread.pop_front());
-            self.read_next_group();
+        for consumer in &self.pass.rules.standalone {
+            self.groups.push(self.group(consumer.clone()));
         }
     }
 
@@ -229,40 +240,8 @@ impl TopicSync {
         self.partitions.iter().filter_map(|(id, copied)| Some((*id, copied.as_ref()?)))
     }
 
-    fn read_next_group(&mut self) {
-        let is_halted = !self.partitions.is_empty() && self.copied().next().is_none();
-        if !self.unread.is_empty() {
-            self.step = Step::Read(0, false);
-        } else if is_halted || (self.was_plain && self.read.is_empty()) {
-            self.end(&Outcome::Behind);
-        } else {
-            self.step = Step::Identify(Side::Upstream);
-        }
-    }
-
-    fn handle_topic(&mut self, side: Side, info: Option<TopicInfo>) {
-        let (name, next) = match side {
-            Side::Upstream => ("upstream", Step::Identify(Side::Downstream)),
-            Side::Downstream => ("destination", Step::ListDestination),
-        };
-        let of_side = |it: &Copied| [it.created_at.0, it.created_at.1][side as usize];
-        let seen = info.as_ref().map(|info| info.created_at);
-        if self.copied().any(|(_, it)| Some(of_side(it)) != seen) {
-            let why = format!("{name}: the topic was deleted or replaced");
-            return self.end(&Outcome::Failed(why));
-        }
-        (self.infos[side as usize], self.step) = (info, next);
-        if side == Side::Downstream {
-            self.compare_topics();
-        }
-        if seen.is_none() || (side == Side::Downstream && self.partitions.is_empty()) {
-            self.end(&Outcome::Behind);
-        }
-    }
-
     /// Finds the unread messages that the copy lacks, and a copy with more partitions.
-    fn compare_topics(&mut self) {
-        let [Some(up), Some(down)] = &self.infos else { return };
+    fn compare_topics(&mut self, up: &TopicInfo, down: &TopicInfo) {
         let mut has_unread = false;
         for (id, copied) in &self.partitions {
             let (Some(copied), Some(original)) = (copied, up.partition(*id)) else {
@@ -273,7 +252,7 @@ impl TopicSync {
             let held = original.messages_count.saturating_sub(uncopied);
             let kept = down.partition(*id).map_or(0, |row| row.messages_count);
             self.report.has_shorter_copy |= kept < copied.offsets_from(0).min(held);
-            for Group { report, next, .. } in &mut self.read {
+            for Group { report, next, .. } in &mut self.groups {
                 let is_group = matches!(report.consumer, Consumer::Group(_));
                 // A group that has begun will read its other partitions from their start.
                 let next = next.get(id).copied().or((is_group && !next.is_empty()).then_some(0));
@@ -292,7 +271,7 @@ impl TopicSync {
     fn handle_members(&mut self, there: &[GroupInfo]) {
         let members: BTreeMap<_, _> = there.iter().map(|it| (&*it.name, it.members)).collect();
         let lacks_external = there.iter().any(|it| !it.may_be_external);
-        for group in &mut self.read {
+        for group in &mut self.groups {
             let Consumer::Group(name) = &group.report.consumer else { continue };
             let members = members.get(&**name).copied();
             (group.report.is_new, group.has_members) = (members.is_none(), members > Some(0));
@@ -316,27 +295,8 @@ impl TopicSync {
                     let none = Wanted { partition: id, epoch, is_external, offset: None, is_exact };
                     group.wanted.push(none);
                 }
-                self.read.push_back(Group { is_orphan: true, ..group });
+                self.groups.push(Group { is_orphan: true, ..group });
             }
-        }
-        self.step = Step::Advance;
-    }
-
-    /// Gives the topic up for this pass.
-    fn end(&mut self, outcome: &Outcome) {
-        let groups: Vec<_> = self.read.drain(..).chain(self.unread.drain(..)).collect();
-        for mut group in groups {
-            group.report.note(outcome.clone());
-            self.finish(group);
-        }
-        self.step = Step::Advance;
-    }
-
-    fn side(&self) -> Side {
-        match self.step {
-            Step::List | Step::Read(..) => Side::Upstream,
-            Step::Identify(side) => side,
-            Step::ListDestination | Step::Advance => Side::Downstream,
         }
     }
 
@@ -352,7 +312,8 @@ impl Group {
     /// An external offset names the next message, and any other the last one that was processed.
     fn handle_offset(
         &mut self,
-        (partition, copied): (u32, Option<&Copied>),
+        partition: u32,
+        copied: Option<&Copied>,
         is_external: bool,
         stored: Option<u64>,
     ) {

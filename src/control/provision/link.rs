@@ -46,7 +46,11 @@ impl Link {
     }
 
     pub fn handle_unreachable(&mut self, now: Now, error: &ConnError, rng: &mut fastrand::Rng) {
-        (self.retry_at, self.several) = (now.mono + self.backoff.failed(rng), None);
+        // The requests that were in flight together count as one failure.
+        if now.mono >= self.retry_at {
+            self.retry_at = now.mono + self.backoff.failed(rng);
+        }
+        self.several = None;
         let reason = error.reason(self.silent);
         let known = self.condition.get_or_insert_with(|| condition(reason, String::new(), now));
         known.update(reason, error.to_string(), now);

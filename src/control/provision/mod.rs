@@ -6,16 +6,17 @@
 //!   │ missing: wait, create or fail   │ missing: options ─▶ stream ─▶ topic ─▶ look up again
 //!   └─────────────────────────────────┴ too few: add the difference ─▶ look up again
 //! ```
-//! One request is in flight at a time. A lookup follows every creation, after the settle time if
-//! the outcome is unknown. Adding partitions is not idempotent, so it is never done twice within
-//! the settle time: the lookup in between may be stale. Partitions with a saved position get their
-//! feeds before any lookup, so that no save of their shard can lose them. If their destination is
-//! absent, it is created again only when a feed requests that ([`Provisioner::ensure`]).
+//! Topics run side by side, each with one request at a time. A lookup follows every creation, after
+//! the settle time if the outcome is unknown. Adding partitions is not idempotent, so it is never
+//! done twice within the settle time: the lookup in between may be stale. Partitions with a saved
+//! position get their feeds before any lookup, so that no save of their shard can lose them. If
+//! their destination is absent, only a feed's request creates it again ([`Provisioner::ensure`]).
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
 mod checks;
 mod echo;
+mod in_flight;
 mod link;
 pub(crate) mod mark;
 mod notes;
@@ -36,15 +37,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use self::checks::Checks;
+use self::in_flight::{InFlight, TopicRequest};
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
 pub(crate) use self::records::Records;
-use self::round::{Rounds, into_reply};
+use self::round::Rounds;
 pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, Step, Topic};
-use super::discovery::{Changes, Destinations, Discovery, LIST_REPLY_LIMIT};
+use super::discovery::{Changes, Destinations, Discovery, Listed, Listing};
 use super::placement::discovered_number;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
@@ -62,18 +64,9 @@ use crate::statefile::held_topics::HeldTopics;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
-/// The reply limit of a lookup. A topic with a thousand partitions takes a tenth of it.
-const REPLY_LIMIT: u32 = 1 << 20;
+const NEVER: Millis = Millis(u64::MAX);
 
-/// The reply limit of a request of [`Provisioner::next`].
-pub(crate) fn reply_limit(request: &Request) -> u32 {
-    match request {
-        Request::Streams | Request::Topics { .. } => LIST_REPLY_LIMIT,
-        _ => REPLY_LIMIT,
-    }
-}
-
-/// Schedules the rounds of one source's topics, one request at a time.
+/// Schedules the rounds of one source's topics.
 pub struct Provisioner {
     /// The plan without its topics.
     plan: MirrorPlan,
@@ -90,10 +83,7 @@ pub struct Provisioner {
     due: Vec<(Millis, TopicPlan)>,
     /// The topics without feeds that upstream has not answered for yet.
     unseen: VecDeque<TopicPlan>,
-    /// The topic with a request in flight.
-    asked: Option<TopicPlan>,
-    /// That request is the roster query, not the topic's step.
-    asks_nodes: bool,
+    in_flight: InFlight,
     /// Set while the operator has paused the source.
     paused: Option<Condition>,
 }
@@ -138,8 +128,7 @@ impl Provisioner {
             rounds: Rounds::new(plan.clone(), records, seed),
             due: Vec::new(),
             unseen: VecDeque::new(),
-            asked: None,
-            asks_nodes: false,
+            in_flight: InFlight::default(),
             paused: None,
         };
         provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
@@ -163,15 +152,34 @@ impl Provisioner {
         self.discovery = Some(discovery);
     }
 
-    /// Adds the topics of a listing that has just ended. Returns the indexes of the topics that
+    /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
+    pub(crate) fn poll_listing(&mut self, now: Now) -> Option<Listing> {
+        self.active_discovery()?.poll_listing(now)
+    }
+
+    /// A paused source still lists once, to fix which topics `initial_offset` applies to.
+    fn active_discovery(&mut self) -> Option<&mut Discovery> {
+        let records = &self.rounds.records;
+        let fixes_start = !records.starts_at_earliest() && records.first_listing().is_none();
+        self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start)
+    }
+
+    /// Adds the topics of a listing. If it is complete, returns the indexes of the topics that
     /// count as deleted from now on, or with `false` no longer.
-    pub(crate) fn poll_listing(
+    pub(crate) fn handle_listed(
         &mut self,
         now: Now,
+        listed: Listed,
         destinations: &mut Destinations,
     ) -> Option<Vec<(usize, bool)>> {
-        let Changes { added, deleted: changed, seen } =
-            self.discovery.as_mut()?.poll_changes(now, destinations)?;
+        let discovery = self.discovery.as_mut()?;
+        discovery.handle_listed(now, listed);
+        let Some(changes) = discovery.poll_changes(now, destinations) else {
+            // After a failure, the next connection may lead to another server.
+            self.rounds.links[Side::Upstream as usize].several = None;
+            return None;
+        };
+        let Changes { added, deleted: changed, seen } = changes;
         self.add_topics(now, &added, &[], true);
         if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {
             // A topic that is newer than all of these is a new one, however upstream's clock lags.
@@ -263,6 +271,11 @@ impl Provisioner {
         !self.unseen.is_empty()
     }
 
+    /// Whether a lookup is in flight that fixes where a copy starts.
+    pub(crate) fn awaits_first_sights(&self) -> bool {
+        self.in_flight.has_first_sights()
+    }
+
     /// The number of a feed's topic for its placement, given that of the plan's first topic.
     pub(crate) fn topic_number(&self, feed: &NewFeed, first_topic: usize) -> usize {
         let name = &self.names[feed.topic];
@@ -337,7 +350,7 @@ impl Provisioner {
         }
     }
 
-    /// What the last reply means for feeds, by topic index and partition.
+    /// What the latest replies mean for feeds, by topic index and partition.
     pub(crate) fn take_events(&mut self) -> Vec<((usize, u32), MirrorEvent)> {
         std::mem::take(&mut self.rounds.events)
     }
@@ -402,7 +415,7 @@ impl Provisioner {
     pub(crate) fn hold(&mut self, now: Now, held: &HeldTopics) {
         let is_held = |name: &TopicPlan| held.of(&name.upstream).is_some();
         for (name, topic) in &mut self.topics {
-            topic.set_held(now.mono, is_held(name), self.asked.as_ref() == Some(name));
+            topic.set_held(now.mono, is_held(name), self.in_flight.has(name));
         }
         [&mut self.unseen, &mut self.fresh].into_iter().for_each(|it| it.retain(|it| !is_held(it)));
     }
@@ -414,10 +427,10 @@ impl Provisioner {
         self.look_again(now, |_| true);
     }
 
-    /// Starts a new round for these topics, except the one with a request in flight.
+    /// Starts a new round for these topics, except those with a request in flight.
     fn look_again(&mut self, now: Now, of: impl Fn(Step) -> bool) {
         for topic in self.topics.values_mut() {
-            if self.asked.as_ref() != Some(&topic.name) && of(topic.step) {
+            if !self.in_flight.has(&topic.name) && of(topic.step) {
                 topic.begin_again(now.mono);
             }
         }
@@ -448,23 +461,28 @@ impl Provisioner {
     /// Such a round ends in a lookup of the destination anyway.
     fn topic(&mut self, index: usize) -> Option<(&mut Topic, bool)> {
         let topic = self.topics.get_mut(self.names.get(index)?)?;
-        let is_busy = self.asked.as_ref() == Some(&topic.name) || topic.step.changes_something();
+        let is_busy = self.in_flight.has(&topic.name) || topic.step.changes_something();
         Some((topic, is_busy))
     }
 
     /// Whether this reply shows fewer partitions than there are feeds. If so, call
     /// [`Provisioner::copied`] first.
     pub fn lacks_partitions(&self, answer: &Result<Reply, RequestError>) -> bool {
-        answer.as_ref().is_ok_and(|reply| self.shows_too_few(reply))
+        let asked = self.in_flight.only_topic().zip(answer.as_ref().ok());
+        asked.is_some_and(|(topic, reply)| self.shows_too_few(topic, reply))
     }
 
-    /// [`Provisioner::lacks_partitions`] for the answer to a call.
-    pub(crate) fn answer_lacks_partitions(&self, answer: &Result<Answer, RequestError>) -> bool {
-        matches!(answer, Ok(Answer::Plain(reply)) if self.shows_too_few(reply))
+    /// [`Provisioner::lacks_partitions`] for the answer to a topic's call.
+    pub(crate) fn answer_lacks_partitions(
+        &self,
+        topic: &TopicPlan,
+        answer: &Result<Answer, RequestError>,
+    ) -> bool {
+        matches!(answer, Ok(Answer::Plain(reply)) if self.shows_too_few(topic, reply))
     }
 
-    fn shows_too_few(&self, reply: &Reply) -> bool {
-        let Some(topic) = self.asked.as_ref().map(|key| &self.topics[key]) else { return false };
+    fn shows_too_few(&self, topic: &TopicPlan, reply: &Reply) -> bool {
+        let topic = &self.topics[topic];
         let Reply::Topic(found) = reply else { return false };
         let count = found.as_ref().map_or(0, |info| info.partitions_count);
         topic.step == Step::FindDownstream && topic.added.range(count..).count() > 0
@@ -504,92 +522,119 @@ impl Provisioner {
     /// outstanding.
     pub fn next(&mut self, now: Now) -> Next {
         match self.next_call(now) {
-            NextCall::Ask { side, call: Call::Plain(request) } => Next::Ask { side, request },
+            NextCall::Ask { side, call: Call::Plain(request), .. } => Next::Ask { side, request },
             NextCall::Ask { call, .. } => unreachable!("{call:?} without checks"),
             NextCall::Sleep(until) => Next::Sleep(until),
         }
     }
 
-    /// [`Provisioner::next`] with the calls of the checks.
+    /// [`Provisioner::next`] with the calls of the checks. It may be called while requests are in
+    /// flight, and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
-        // A paused source still fixes which topics `initial_offset` applies to.
-        let fixes_start = !self.rounds.records.starts_at_earliest()
-            && self.rounds.records.first_listing().is_none();
-        let discovery = self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start);
-        let Some(discovery) = discovery else { return self.next_of_rounds(now) };
-        if let Some(request) = discovery.poll_request(now) {
-            return NextCall::Ask { side: Side::Upstream, call: Call::Plain(request) };
-        }
-        let due = discovery.due();
-        match self.next_of_rounds(now) {
-            NextCall::Sleep(until) => NextCall::Sleep(until.min(due)),
-            ask => ask,
+        let listing_due = self.active_discovery().map_or(NEVER, |discovery| discovery.due());
+        match self.next_topic(now.mono) {
+            Ok((key, request)) => self.ask(key, request),
+            Err(until) => NextCall::Sleep(until.min(listing_due)),
         }
     }
 
-    fn next_of_rounds(&mut self, now: Now) -> NextCall {
-        let at = |topic: &Topic| match topic.step {
-            step if step == Step::Ended || topic.is_held => Millis(u64::MAX),
-            step => topic.due.max(topic.quiet_until).max(self.rounds.link(step.side()).retry_at),
-        };
-        let unseen = self.unseen.front().map(|key| &self.topics[key]);
+    /// When the topic's next request may be made.
+    fn ready_at(&self, topic: &Topic) -> Millis {
+        if topic.step == Step::Ended || topic.is_held || self.in_flight.has(&topic.name) {
+            return NEVER;
+        }
+        topic.due.max(topic.quiet_until).max(self.rounds.link(topic.step.side()).retry_at)
+    }
+
+    /// The topic whose turn it is, or the time to sleep until.
+    fn next_topic(&mut self, now: Millis) -> Result<(TopicPlan, TopicRequest), Millis> {
+        if self.in_flight.is_full() {
+            return Err(NEVER);
+        }
+        let is_idle = |key: &&TopicPlan| !self.in_flight.has(key);
+        let unseen = self.unseen.iter().find(is_idle).map(|key| &self.topics[key]);
         // The first message does not move while the source is paused.
         let may_wait = self.paused.is_some() && self.rounds.records.starts_at_earliest();
         let unseen = unseen.filter(|topic| topic.step == Step::FindUpstream && !may_wait);
-        if let Some(topic) = unseen.filter(|topic| at(topic) <= now.mono) {
-            (self.asked, self.asks_nodes) = (Some(topic.name.clone()), false);
-            return NextCall::Ask { side: Side::Upstream, call: topic.call(None) };
+        if let Some(topic) = unseen.filter(|topic| self.ready_at(topic) <= now) {
+            let request = TopicRequest { is_first_sight: true, ..TopicRequest::default() };
+            return Ok((topic.name.clone(), request));
         }
-        if self.paused.is_some() {
-            return NextCall::Sleep(unseen.map_or(Millis(u64::MAX), at));
+        if self.paused.is_some() || self.in_flight.has_first_sights() {
+            return Err(unseen.map_or(NEVER, |topic| self.ready_at(topic)));
         }
-        let has_ended = |key: &TopicPlan| self.topics[key].condition.status != Status::Starting;
-        while self.fresh.front().is_some_and(has_ended) {
-            self.fresh.pop_front();
-        }
-        let fresh = self.fresh.front().filter(|key| at(&self.topics[*key]) <= now.mono);
-        let has_moved = |(was, key): &mut (Millis, TopicPlan)| at(&self.topics[&*key]) > *was;
-        while self.due.pop_if(has_moved).is_some() {}
-        if self.due.is_empty() && fresh.is_none() {
-            let due = self.topics.values().filter(|topic| at(topic) <= now.mono);
-            self.due.extend(due.map(|topic| (at(topic), topic.name.clone())));
-            self.due.sort_by_cached_key(|(at, key)| Reverse((*at, self.topics[key].index)));
-        }
-        let Some(key) = fresh.or(self.due.last().map(|(_, key)| key)) else {
-            return NextCall::Sleep(self.topics.values().map(at).min().unwrap_or(Millis(u64::MAX)));
+        let is_starting = |key: &TopicPlan| self.topics[key].condition.status == Status::Starting;
+        while self.fresh.pop_front_if(|key| !is_starting(key)).is_some() {}
+        let fresh = self.fresh.iter().filter(is_idle).find(|key| is_starting(key));
+        let fresh = fresh.filter(|key| self.ready_at(&self.topics[*key]) <= now).cloned();
+        let (key, due_at) = match fresh {
+            Some(key) => (key, None),
+            None => self.longest_due(now).map(|(at, key)| (key, Some(at)))?,
         };
-        let topic = &self.topics[key];
+        let partitions = self.in_flight.room_for(&self.topics[&key]).ok_or(NEVER)?;
+        Ok((key, TopicRequest { due_at, partitions, ..TopicRequest::default() }))
+    }
+
+    /// The topic that has been due for longest, or the time at which the next one is.
+    fn longest_due(&mut self, now: Millis) -> Result<(Millis, TopicPlan), Millis> {
+        while self.due.last().is_some_and(|(was, key)| self.ready_at(&self.topics[key]) > *was) {
+            self.due.pop();
+        }
+        if self.due.is_empty() {
+            let all = self.topics.values().map(|topic| (self.ready_at(topic), topic));
+            let mut due: Vec<_> = all.filter(|(at, _)| *at <= now).collect();
+            due.sort_unstable_by_key(|(at, topic)| Reverse((*at, topic.index)));
+            self.due = due.into_iter().map(|(at, topic)| (at, topic.name.clone())).collect();
+        }
+        let next = || self.topics.values().map(|topic| self.ready_at(topic)).min().unwrap_or(NEVER);
+        self.due.last().cloned().ok_or_else(next)
+    }
+
+    fn ask(&mut self, key: TopicPlan, request: TopicRequest) -> NextCall {
+        let topic = self.topics.get_mut(&key).expect("a topic of this source");
+        if topic.step == Step::CreateTopic && self.rounds.catalogue.is_none() {
+            // Another topic has lost the connection since the options were asked for.
+            topic.step = Step::AskOptions;
+        }
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.
         let needs_settle = side == Side::Downstream || topic.step.changes_something();
-        self.asks_nodes = needs_settle && self.rounds.link(side).several.is_none();
-        let roster = self.asks_nodes.then_some(Call::Plain(Request::ClusterMetadata));
+        let is_roster = needs_settle && self.rounds.link(side).several.is_none();
+        let roster = is_roster.then_some(Call::Plain(Request::ClusterMetadata));
         let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
-        self.asked = Some(key.clone());
-        NextCall::Ask { side, call }
+        self.in_flight.insert(&key, TopicRequest { is_roster, ..request });
+        NextCall::Ask { topic: key, side, call }
     }
 
     /// Handles the result of the request that [`Provisioner::next`] returned.
     pub fn answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
-        self.handle_answer(now, answer.map(Answer::Plain));
+        // The callers of this method cannot take the events.
+        self.rounds.events.clear();
+        if let Some(topic) = self.in_flight.only_topic().cloned() {
+            self.handle_answer(now, &topic, answer.map(Answer::Plain));
+        }
     }
 
-    /// Handles the result of the call that [`Provisioner::next_call`] returned.
-    pub(crate) fn handle_answer(&mut self, now: Now, answer: Result<Answer, RequestError>) {
-        if let Some(topic) = self.asked.take().and_then(|key| self.topics.get_mut(&key)) {
-            let is_upstream = topic.step == Step::FindUpstream;
-            let place = self.unseen.iter().position(|key| is_upstream && *key == topic.name);
-            let unseen = place.and_then(|place| self.unseen.remove(place));
-            // A topic whose lookup fails waits behind the others.
-            let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
-            self.unseen.extend(unseen.filter(|_| !is_answered));
-            self.rounds.events.clear();
-            self.rounds.handle_answer(now, topic, self.asks_nodes, answer);
-            self.rounds.records.handle_topic(topic);
-        } else if let Some(discovery) = &mut self.discovery {
-            // After a failure, the next connection may lead to another server.
-            self.rounds.links[Side::Upstream as usize].several.take_if(|_| answer.is_err());
-            discovery.handle_answer(now, answer.map(into_reply));
-        }
+    /// Handles the result of a call that [`Provisioner::next_call`] returned for this topic.
+    pub(crate) fn handle_answer(
+        &mut self,
+        now: Now,
+        key: &TopicPlan,
+        answer: Result<Answer, RequestError>,
+    ) {
+        let (Some(request), Some(topic)) = (self.in_flight.remove(key), self.topics.get_mut(key))
+        else {
+            return;
+        };
+        let is_upstream = topic.step == Step::FindUpstream;
+        let place = self.unseen.iter().position(|unseen| is_upstream && unseen == key);
+        let unseen = place.and_then(|place| self.unseen.remove(place));
+        // A topic whose lookup fails waits behind the others.
+        let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
+        self.unseen.extend(unseen.filter(|_| !is_answered));
+        self.rounds.handle_answer(now, topic, request.is_roster, answer);
+        self.rounds.records.handle_topic(topic);
+        // The topic keeps its turn, unless the answer has made it due later.
+        self.due.extend(request.due_at.map(|at| (at, key.clone())));
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::batch::{FeedId, TopicName};
-use crate::config::MirrorPlan;
+use crate::config::{MirrorPlan, TopicPlan};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Request, TopicInfo};
 use crate::shard::event::FeedSpec;
@@ -36,7 +36,12 @@ pub enum Next {
 /// [`Next`] for any call, which is reported with [`super::Provisioner::handle_answer`].
 #[derive(Debug)]
 pub(crate) enum NextCall {
-    Ask { side: Side, call: Call },
+    Ask {
+        topic: TopicPlan,
+        side: Side,
+        call: Call,
+    },
+    /// Until this time, or until an answer arrives.
     Sleep(Millis),
 }
 

@@ -13,6 +13,7 @@ use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
+use crate::shard::driver::link::into_reply;
 use crate::shard::event::{ConnError, Failure, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::reversed;
@@ -456,9 +457,4 @@ impl Rounds {
             }
         }
     }
-}
-
-/// The reply to a plain request. Any other answer counts as a reply of another kind.
-pub(super) fn into_reply(answer: Answer) -> Reply {
-    if let Answer::Plain(reply) = answer { reply } else { Reply::Done }
 }

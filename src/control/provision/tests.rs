@@ -6,6 +6,7 @@ mod fleet;
 mod followed_options;
 mod growth;
 mod lost;
+mod side_by_side;
 mod timed_start;
 
 use std::collections::BTreeSet;

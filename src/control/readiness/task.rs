@@ -7,10 +7,10 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::{Check, Mode, Names};
+use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::config::MirrorOptions;
 use crate::control::Control;
 use crate::control::provisioning::{REPLY_GRACE, Source};
-use crate::shard::driver::link::Link;
 use crate::status::readiness::{Checked, Concern, ReadinessStatus, kind};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
@@ -59,8 +59,8 @@ pub(in crate::control) fn log(source: &str, new: Vec<Concern>) {
 /// Runs checks until the source is ending.
 pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
     let (plan, options, watch) = (&*source.plan, &*source.options, &source.readiness);
-    let mut up = Link::new(plan.from.clone(), control.resolver.clone());
-    let mut down = Link::new(plan.to.clone(), control.resolver.clone());
+    let up = AdminClient::new(&plan.from, &control.resolver);
+    let down = AdminClient::new(&plan.to, &control.resolver);
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
@@ -72,11 +72,11 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
             let check = Check { plan, options, names: &names, others: &others, moving: None, mode };
             let work = async {
                 if is_standby(options) {
-                    let (report, is_complete) = check.run(&mut up, &mut down).await;
+                    let (report, is_complete) = check.run(&up, &down).await;
                     let at = is_complete.then(|| control.clock.now().wall.0);
                     log(&plan.key, watch.checked.borrow_mut().update(report, at));
                 } else {
-                    check.copy_streams(&mut up, &mut down).await;
+                    check.copy_streams(&up, &down).await;
                 }
             };
             // The check may open a session before it returns.

@@ -28,7 +28,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
-use crate::shard::event::{ConnError, ConnId, Input, Ticket};
+use crate::shard::event::{ConnError, ConnId, Event, Input, Ticket};
 use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::shard::wait::WaitCommand;
 use crate::time::Millis;
@@ -50,7 +50,7 @@ pub struct Dial {
     pub resolver: Rc<Resolver>,
 }
 
-/// A connection, from its dial to its [`ConnDown`](crate::shard::event::Event::ConnDown).
+/// A connection, from its dial to its [`Event::ConnDown`].
 pub struct Conn {
     shared: Rc<Shared>,
 }
@@ -67,6 +67,8 @@ pub(super) struct Shared {
     timer: RefCell<Option<Waker>>,
     /// See [`crate::shard::event::Output::Scan`].
     pub(super) scans_polls: Cell<bool>,
+    /// The bodies of answered queries, until they are taken. The client keeps only the latest.
+    query_replies: RefCell<BTreeMap<Ticket, Bytes>>,
     strays: Cell<u64>,
     log: RefCell<LogLimit>,
 }
@@ -107,6 +109,7 @@ impl Conn {
             alarm_at: Cell::default(),
             timer: RefCell::default(),
             scans_polls: Cell::default(),
+            query_replies: RefCell::default(),
             strays: Cell::default(),
             log: RefCell::default(),
         });
@@ -130,13 +133,13 @@ impl Conn {
         self.shared.client.borrow_mut().take_answer(ticket, reply)
     }
 
-    /// Sends a query, one at a time. [`Conn::take_query_reply`] has the body once it is answered.
+    /// Sends a query. [`Conn::take_query_reply`] has the body once it is answered.
     pub(super) fn query(&self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
         self.shared.drive(|client, _| client.query((ticket, query), limit, timeout));
     }
 
-    pub(super) fn take_query_reply(&self) -> Option<Bytes> {
-        self.shared.client.borrow_mut().take_query_reply()
+    pub(super) fn take_query_reply(&self, ticket: Ticket) -> Option<Bytes> {
+        self.shared.query_replies.borrow_mut().remove(&ticket)
     }
 
     pub(super) fn wait(&self, command: WaitCommand) {
@@ -174,6 +177,11 @@ impl Shared {
         let mut client = self.client.borrow_mut();
         let result = call(&mut client, self.now());
         while let Some(output) = client.poll_output() {
+            if let Output::Event(Event::Replied { ticket, .. }) = &output
+                && let Some(body) = client.take_query_reply()
+            {
+                self.query_replies.borrow_mut().insert(*ticket, body);
+            }
             self.perform(output);
         }
         if self.is_alarm_late(&client)

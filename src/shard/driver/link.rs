@@ -1,19 +1,24 @@
-//! The connection of the control thread and of commands to one cluster. It is dialled on demand and
-//! carries one request at a time.
+//! The connection of the control thread and of commands to one cluster. It is dialled on demand,
+//! and carries up to [`MAX_IN_FLIGHT`] requests side by side. Many requests therefore cost one
+//! login and few round trips.
 //!
 //! A follower refuses changes with code 58. The next request then goes to the leader in the roster,
 //! or to the next configured address if the leader is unreachable. A leader that is not configured
 //! must report the same nodes. Otherwise it belongs to another cluster, and requests would act on
 //! the wrong one.
 
+mod session;
+
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::conn::{Conn, Dial};
-use super::queue::EventQueue;
+use self::session::Session;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::decode::MOST_NODES;
@@ -22,35 +27,21 @@ use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::client::Memory;
 use crate::shard::cluster::nodes::{address_of, next_after};
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
+use crate::shard::event::{ConnError, Failure, Place, RequestError};
 
-/// The reply limit of `ask`. A topic with a thousand partitions and every option takes a tenth of
-/// it.
+/// The most requests without a reply on one link. A server of 0.9 queues 256 replies for a
+/// connection, and silently drops further ones.
+pub(crate) const MAX_IN_FLIGHT: usize = 128;
+/// The reply limit of a lookup. A topic with a thousand partitions and every option takes a tenth
+/// of it.
 const REPLY_LIMIT: u32 = 1 << 20;
 /// The reply limit of a poll for one message, which may be as large as a request, and of a list.
 const MESSAGE_LIMIT: u32 = 65 << 20;
-const CONN: ConnId = ConnId(0);
 
-/// One cluster, possibly connected.
+/// One cluster, possibly connected, for a caller that makes one request at a time.
 pub struct Link {
-    cluster: Arc<ClusterPlan>,
-    resolver: Rc<Resolver>,
-    events: Rc<EventQueue>,
-    conn: Option<Conn>,
-    memory: Memory,
-    /// The current or last peer.
+    shared: Rc<SharedLink>,
     place: Option<Place>,
-    /// The node to dial; `None`: whichever configured address answers first.
-    node: Option<Arc<str>>,
-    /// The node to dial after a lost connection. A link to a specific node never moves to another.
-    home: Option<Arc<str>>,
-    /// The roster of the node that named the leader.
-    roster: Vec<Node>,
-    /// A leader that the cluster named and that could not be reached.
-    unreachable: Option<Arc<str>>,
-    ticket: u64,
-    /// On 0.9, the links that store offsets at other nodes, by address.
-    attached: BTreeMap<Arc<str>, Link>,
 }
 
 impl Link {
@@ -61,25 +52,12 @@ impl Link {
 
     /// Creates a link that connects only to `node`, if one is given.
     pub fn to(cluster: Arc<ClusterPlan>, resolver: Rc<Resolver>, node: Option<Arc<str>>) -> Link {
-        Link {
-            cluster,
-            resolver,
-            events: Rc::default(),
-            conn: None,
-            memory: Memory::default(),
-            place: None,
-            node: node.clone(),
-            home: node,
-            roster: Vec::new(),
-            unreachable: None,
-            ticket: 0,
-            attached: BTreeMap::new(),
-        }
+        Link::over(SharedLink::new(cluster, resolver, node))
     }
 
-    /// The least round trip that the kernel has measured, while the link is connected.
-    pub(crate) fn round_trip(&self) -> Option<std::time::Duration> {
-        self.conn.as_ref().map(|conn| conn.take_counters().round_trip)
+    /// Creates a link that uses the connection of `shared`.
+    pub(crate) fn over(shared: Rc<SharedLink>) -> Link {
+        Link { shared, place: None }
     }
 
     /// Sends one request, over a new connection if there is none.
@@ -93,208 +71,304 @@ impl Link {
         request: &Request,
         limit: u32,
     ) -> Result<Reply, RequestError> {
-        self.send(Call::Plain(request.clone()), limit).await
+        let answer = self.shared.call_within(&Call::Plain(request.clone()), limit).await;
+        self.place = self.shared.place();
+        answer.map(into_reply)
     }
 
-    /// Like `ask`, for any call. Group memberships end with the connection, without notice.
+    /// Like `ask`, for any call.
     pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, RequestError> {
-        let limit = match call {
-            Call::FirstSince { .. } | Call::StreamIds | Call::TopicIds { .. } | Call::Users => {
-                MESSAGE_LIMIT
-            }
-            _ => REPLY_LIMIT,
-        };
-        let reply = self.send(call.clone(), limit).await;
-        if matches!(reply, Err(RequestError::Failed(Failure::Refused(ServerError::NOT_ACCEPTED))))
-            && let Some(stored) = self.store_at_primary(call).await
-        {
-            return stored;
-        }
-        let reply = reply?;
-        let conn = self.conn.as_ref().ok_or(RequestError::Failed(Failure::Lost))?;
-        Ok(conn.take_answer(Ticket(self.ticket), reply))
-    }
-
-    /// On 0.9 only the metadata leader takes a join, and only the partition's primary a store. A
-    /// connection to the primary therefore borrows this session's membership. `None` if the
-    /// cluster names no other node; its edge releases never do.
-    async fn store_at_primary(&mut self, call: &Call) -> Option<Result<Answer, RequestError>> {
-        let query = call.route_query().filter(|_| !self.needs_logout())?;
-        let (primary, attach) = offset_route(&self.query(&query).await.ok()?).ok()?;
-        let place = self.place.as_ref()?;
-        let address = address_of(&primary, place).filter(|address| !place.is(address))?;
-        if self.attached.len() >= MOST_NODES && !self.attached.contains_key(&address) {
-            self.attached.pop_first()?.1.hang_up().await;
-        }
-        let link = Link::to(self.cluster.clone(), self.resolver.clone(), Some(address.clone()));
-        let link = self.attached.entry(address).or_insert(link);
-        let stored = async {
-            link.ask(&Request::Ping).await?;
-            link.query(&attach).await?;
-            link.send(call.clone(), REPLY_LIMIT).await.map(|_| Answer::Done)
-        };
-        // The cluster is reachable, and its other primaries may be.
-        Some(stored.await).filter(|it| !matches!(it, Err(RequestError::Unreachable(_))))
-    }
-
-    async fn send(&mut self, call: Call, limit: u32) -> Result<Reply, RequestError> {
-        self.notice_the_end();
-        if self.conn.is_none() {
-            self.connect().await?;
-        }
-        // Another connection would not be a member of the group.
-        let may_move = !matches!(call, Call::StoreOffset { .. });
-        let answer = self.exchange(call, limit).await;
-        if let Err(RequestError::Failed(Failure::Refused(code))) = answer {
-            let error = ServerError { code };
-            if error.is_unauthenticated() {
-                self.close().await;
-            } else if error.is_not_accepted() && may_move {
-                self.go_elsewhere().await;
-            }
-        } else if matches!(answer, Err(RequestError::Failed(Failure::TooLarge { .. }))) {
-            // Such a reply ends the connection, on 0.10 after a logout. The next request would be
-            // lost with it.
-            self.close().await;
-        }
-        answer
-    }
-
-    /// Sends a query over the connection of the last request, and returns the reply's body.
-    pub(crate) async fn query(&mut self, query: &Query) -> Result<Bytes, RequestError> {
-        self.notice_the_end();
-        self.ticket += 1;
-        let conn = self.conn.as_ref().ok_or(RequestError::Failed(Failure::Lost))?;
-        conn.query(Ticket(self.ticket), query, REPLY_LIMIT, self.cluster.request_timeout);
-        self.reply(Ticket(self.ticket)).await?;
-        self.conn
-            .as_ref()
-            .and_then(Conn::take_query_reply)
-            .ok_or(RequestError::Failed(Failure::Lost))
-    }
-
-    async fn exchange(&mut self, call: Call, limit: u32) -> Result<Reply, RequestError> {
-        self.ticket += 1;
-        let ticket = Ticket(self.ticket);
-        if let Some(conn) = &self.conn {
-            conn.call(ticket, call, limit, self.cluster.request_timeout);
-        }
-        self.reply(ticket).await
-    }
-
-    async fn reply(&mut self, ticket: Ticket) -> Result<Reply, RequestError> {
-        loop {
-            match self.events.next().await {
-                Event::Replied { ticket: seen, result } if seen == ticket => {
-                    return result.map_err(RequestError::Failed);
-                }
-                Event::ConnDown { .. } => {
-                    self.conn = None;
-                    self.node = self.home.clone();
-                    return Err(RequestError::Failed(Failure::Lost));
-                }
-                _ => {}
-            }
-        }
-    }
-
-    async fn ask_roster(&mut self) -> Result<Vec<Node>, RequestError> {
-        let reply = self.exchange(Call::Plain(Request::ClusterMetadata), REPLY_LIMIT).await?;
-        Ok(if let Reply::Cluster(roster) = reply { roster } else { Vec::new() })
-    }
-
-    /// Leaves a follower, so that the next connection goes to another node if there is one.
-    async fn go_elsewhere(&mut self) {
-        if self.home.is_some() {
-            return;
-        }
-        let roster = self.ask_roster().await.unwrap_or_default();
-        let Some(place) = &self.place else { return };
-        let next = elsewhere(&self.cluster.addresses, &roster, place, self.unreachable.as_deref());
-        if let Some(next) = next {
-            self.node = Some(next);
-            self.roster = roster;
-            self.close().await;
-        }
+        self.shared.call(call).await
     }
 
     /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
-        while let Some((_, mut link)) = self.attached.pop_first() {
+        self.shared.close().await;
+    }
+
+    /// The current or last peer.
+    pub fn place(&self) -> Option<&Place> {
+        self.place.as_ref()
+    }
+}
+
+/// One cluster, possibly connected, for any number of callers on one thread.
+pub(crate) struct SharedLink {
+    cluster: Arc<ClusterPlan>,
+    resolver: Rc<Resolver>,
+    memory: Memory,
+    /// The node to dial after a lost connection. A link to a specific node never moves to another.
+    home: Option<Arc<str>>,
+    state: RefCell<LinkState>,
+    /// A request holds one permit until its reply. A move to another node takes them all.
+    window: Arc<Semaphore>,
+    /// Held by the one caller that dials for all.
+    dial_turn: Semaphore,
+    /// Held by a change of metadata on 0.10, where a session keeps the reply to only one write.
+    change_turn: Semaphore,
+    /// How often the link has looked for the leader.
+    leader_searches: Cell<u64>,
+}
+
+#[derive(Default)]
+struct LinkState {
+    session: Option<Rc<Session>>,
+    /// The current or last peer.
+    place: Option<Place>,
+    /// The node to dial; `None`: whichever configured address answers first.
+    node: Option<Arc<str>>,
+    /// The roster of the node that named the leader.
+    roster: Vec<Node>,
+    /// A leader that the cluster named and that could not be reached.
+    unreachable: Option<Arc<str>>,
+    failed_dials: u64,
+    /// Why the latest dial has failed, if it has.
+    dial_error: Option<RequestError>,
+    /// On 0.9, the links that store offsets at other nodes, by address.
+    attached: BTreeMap<Arc<str>, Rc<SharedLink>>,
+}
+
+impl SharedLink {
+    /// Creates an unconnected link, which connects only to `node` if one is given.
+    pub fn new(
+        cluster: Arc<ClusterPlan>,
+        resolver: Rc<Resolver>,
+        node: Option<Arc<str>>,
+    ) -> Rc<SharedLink> {
+        Rc::new(SharedLink {
+            cluster,
+            resolver,
+            memory: Memory::default(),
+            home: node.clone(),
+            state: RefCell::new(LinkState { node, ..LinkState::default() }),
+            window: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            dial_turn: Semaphore::new(1),
+            change_turn: Semaphore::new(1),
+            leader_searches: Cell::new(0),
+        })
+    }
+
+    /// The least round trip that the kernel has measured, while the link is connected.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.usable_session().map(|session| session.round_trip())
+    }
+
+    /// The current or last peer.
+    pub fn place(&self) -> Option<Place> {
+        self.state.borrow().place.clone()
+    }
+
+    /// Whether a session stays on the server if the process ends without [`SharedLink::close`].
+    pub fn needs_logout(&self) -> bool {
+        self.memory.needs_logout()
+    }
+
+    /// Sends one call, over a new connection if there is none. Group memberships end with the
+    /// connection, without notice.
+    pub async fn call(&self, call: &Call) -> Result<Answer, RequestError> {
+        let limit = match call {
+            Call::Plain(Request::Streams | Request::Topics { .. })
+            | Call::FirstSince { .. }
+            | Call::StreamIds
+            | Call::TopicIds { .. }
+            | Call::Users => MESSAGE_LIMIT,
+            _ => REPLY_LIMIT,
+        };
+        let answer = self.call_within(call, limit).await;
+        if refusal(&answer).is_some_and(|error| error.code == ServerError::NOT_ACCEPTED)
+            && let Some(stored) = self.store_at_primary(call).await
+        {
+            return stored;
+        }
+        answer
+    }
+
+    /// Like [`SharedLink::call`], with this reply limit.
+    pub async fn call_within(&self, call: &Call, limit: u32) -> Result<Answer, RequestError> {
+        let is_store = matches!(call, Call::StoreOffset { .. });
+        let failed_dials = self.state.borrow().failed_dials;
+        let mut _change_turn = None;
+        if !call.is_read() && !is_store {
+            self.connect(failed_dials).await?;
+            if self.needs_logout() {
+                _change_turn = self.change_turn.acquire().await.ok();
+            }
+        }
+        loop {
+            let permit = self.permit().await;
+            let session = self.connect(failed_dials).await?;
+            let searches = self.leader_searches.get();
+            let answer = session.call(call.clone(), limit, permit).await;
+            let is_lost = matches!(answer, Err(RequestError::Failed(Failure::Lost)));
+            if is_lost && call.is_read() && session.had_oversize_reply() {
+                // The reply to another request has ended the connection, and that request fails.
+                continue;
+            }
+            // After a store, another connection would not be a member of the group.
+            if refusal(&answer).is_some_and(ServerError::is_not_accepted) && !is_store {
+                self.go_elsewhere(&session, searches).await;
+            }
+            return answer;
+        }
+    }
+
+    /// Sends a query over the current connection, and returns the reply's body.
+    pub async fn query(&self, query: &Query) -> Result<Bytes, RequestError> {
+        let permit = self.permit().await;
+        let session = self.usable_session().ok_or(RequestError::Failed(Failure::Lost))?;
+        session.query(query, REPLY_LIMIT, permit).await
+    }
+
+    /// Closes the connections, and waits for their end. The requests in flight are lost.
+    pub async fn close(&self) {
+        let attached = std::mem::take(&mut self.state.borrow_mut().attached);
+        for link in attached.into_values() {
             link.hang_up().await;
         }
         self.hang_up().await;
     }
 
-    async fn hang_up(&mut self) {
-        if let Some(conn) = self.conn.take()
-            && self.end(conn).await == ConnError::Closed
-        {
+    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.window.clone().acquire_owned().await.ok()
+    }
+
+    fn usable_session(&self) -> Option<Rc<Session>> {
+        self.state.borrow().session.clone().filter(|session| session.is_usable())
+    }
+
+    /// On 0.9 only the metadata leader takes a join, and only the partition's primary a store. A
+    /// connection to the primary therefore borrows this session's membership. `None` if the
+    /// cluster names no other node; its edge releases never do.
+    async fn store_at_primary(&self, call: &Call) -> Option<Result<Answer, RequestError>> {
+        let query = call.route_query().filter(|_| !self.needs_logout())?;
+        let (primary, attach) = offset_route(&self.query(&query).await.ok()?).ok()?;
+        let place = self.place()?;
+        let address = address_of(&primary, &place).filter(|address| !place.is(address))?;
+        let link = self.attached_link(address).await;
+        let stored = async {
+            let failed_dials = link.state.borrow().failed_dials;
+            link.connect(failed_dials).await?;
+            link.query(&attach).await?;
+            link.call_within(call, REPLY_LIMIT).await.map(|_| Answer::Done)
+        };
+        // The cluster is reachable, and its other primaries may be.
+        Some(stored.await).filter(|stored| !matches!(stored, Err(RequestError::Unreachable(_))))
+    }
+
+    async fn attached_link(&self, address: Arc<str>) -> Rc<SharedLink> {
+        let (link, evicted) = {
+            let attached = &mut self.state.borrow_mut().attached;
+            let is_full = attached.len() >= MOST_NODES && !attached.contains_key(&address);
+            let evicted = if is_full { attached.pop_first() } else { None };
+            let node = Some(address.clone());
+            let new = || SharedLink::new(self.cluster.clone(), self.resolver.clone(), node);
+            (attached.entry(address).or_insert_with(new).clone(), evicted)
+        };
+        if let Some((_, evicted)) = evicted {
+            evicted.hang_up().await;
+        }
+        link
+    }
+
+    /// Leaves a follower, so that the next connection goes to another node if there is one.
+    /// `searches` is the number of searches before the refused request, so that one search serves
+    /// all the requests that were in flight together.
+    async fn go_elsewhere(&self, session: &Session, searches: u64) {
+        if self.home.is_some() || self.leader_searches.get() != searches {
             return;
         }
-        if self.memory.sessions() > 0 {
+        self.leader_searches.set(searches + 1);
+        // The other requests get their replies first, and new ones wait for the move.
+        let _window = self.window.acquire_many(MAX_IN_FLIGHT as u32).await;
+        self.leader_searches.set(searches + 2);
+        if !session.is_usable() {
+            return;
+        }
+        let roster = ask_roster(session).await.unwrap_or_default();
+        {
+            let state = &mut *self.state.borrow_mut();
+            let Some(place) = &state.place else { return };
+            let unreachable = state.unreachable.as_deref();
+            let Some(next) = elsewhere(&self.cluster.addresses, &roster, place, unreachable) else {
+                return;
+            };
+            state.node = Some(next);
+            state.roster = roster;
+        }
+        self.close().await;
+    }
+
+    async fn hang_up(&self) {
+        if self.end_session().await != Some(ConnError::Closed) && self.memory.sessions() > 0 {
             // A lost connection has left its session, which a new one binds and logs out.
-            self.end(self.open()).await;
+            self.open().end().await;
         }
     }
 
-    /// Whether a session stays on the server if the process ends without [`Link::close`].
-    pub(crate) fn needs_logout(&self) -> bool {
-        self.memory.needs_logout()
-    }
-
-    async fn end(&self, conn: Conn) -> ConnError {
-        conn.close();
-        loop {
-            if let Event::ConnDown { cause, .. } = self.events.next().await {
-                return cause;
-            }
+    /// Ends the current connection, if there is one, and returns the cause of its end.
+    async fn end_session(&self) -> Option<ConnError> {
+        let session = self.state.borrow_mut().session.take()?;
+        let cause = session.end().await;
+        if cause != ConnError::Closed {
+            self.state.borrow_mut().node.clone_from(&self.home);
         }
+        Some(cause)
     }
 
-    fn open(&self) -> Conn {
-        let dial = Dial {
-            conn: CONN,
-            cluster: self.cluster.clone(),
-            node: self.node.clone(),
-            events: self.events.clone(),
-            resolver: self.resolver.clone(),
+    fn open(&self) -> Rc<Session> {
+        let node = self.state.borrow().node.clone();
+        Session::open(self.cluster.clone(), node, self.resolver.clone(), self.memory.clone())
+    }
+
+    /// The connection, which is dialled if there is none. A caller that has waited since before a
+    /// dial failed shares that failure, so that a silent node costs all callers one timeout.
+    async fn connect(&self, failed_dials: u64) -> Result<Rc<Session>, RequestError> {
+        let _turn = self.dial_turn.acquire().await;
+        if let Some(session) = self.usable_session() {
+            return Ok(session);
+        }
+        let shared_error = {
+            let state = self.state.borrow();
+            state.dial_error.clone().filter(|_| state.failed_dials != failed_dials)
         };
-        Conn::reopen(dial, self.memory.clone())
+        if let Some(error) = shared_error {
+            return Err(error);
+        }
+        let dialled = self.dial().await;
+        let state = &mut *self.state.borrow_mut();
+        state.dial_error = dialled.as_ref().err().cloned();
+        if dialled.is_err() {
+            state.failed_dials += 1;
+            state.unreachable = std::mem::replace(&mut state.node, self.home.clone());
+        }
+        dialled
     }
 
-    async fn connect(&mut self) -> Result<(), RequestError> {
-        self.conn = Some(self.open());
-        loop {
-            match self.events.next().await {
-                Event::ConnUp { place, .. } => {
-                    self.place = Some(place);
-                    return self.check_leader().await;
-                }
-                Event::ConnDown { cause, .. } => {
-                    self.conn = None;
-                    self.unreachable = std::mem::replace(&mut self.node, self.home.clone());
-                    return Err(RequestError::Unreachable(cause));
-                }
-                _ => {}
-            }
-        }
+    async fn dial(&self) -> Result<Rc<Session>, RequestError> {
+        self.end_session().await;
+        let session = self.open();
+        self.state.borrow_mut().session = Some(session.clone());
+        let place = session.logged_in().await.map_err(RequestError::Unreachable)?;
+        self.state.borrow_mut().place = Some(place);
+        self.check_leader(&session).await?;
+        session.admit();
+        Ok(session)
     }
 
     /// Checks that an advertised leader belongs to this cluster.
-    async fn check_leader(&mut self) -> Result<(), RequestError> {
+    async fn check_leader(&self, session: &Session) -> Result<(), RequestError> {
         let is_known = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
         };
-        let Some(node) = self.node.clone().filter(|node| self.home.is_none() && !is_known(node))
-        else {
+        let node = self.state.borrow().node.clone();
+        let Some(node) = node.filter(|node| self.home.is_none() && !is_known(node)) else {
             return Ok(());
         };
-        if are_same(&self.ask_roster().await?, &self.roster) {
+        let roster = ask_roster(session).await?;
+        if are_same(&roster, &self.state.borrow().roster) {
             return Ok(());
         }
         self.close().await;
-        (self.unreachable, self.node) = (Some(node.clone()), None);
         let why = "reports other cluster members than the node that named it as the leader: it \
             belongs to another cluster; correct what the nodes advertise, or name every node in \
             addresses";
@@ -303,20 +377,23 @@ impl Link {
             why: why.into(),
         }))
     }
+}
 
-    /// The current or last peer.
-    pub fn place(&self) -> Option<&Place> {
-        self.place.as_ref()
-    }
+async fn ask_roster(session: &Session) -> Result<Vec<Node>, RequestError> {
+    let answer = session.call(Call::Plain(Request::ClusterMetadata), REPLY_LIMIT, None).await?;
+    Ok(if let Reply::Cluster(roster) = into_reply(answer) { roster } else { Vec::new() })
+}
 
-    /// Detects a connection that ended while it was idle.
-    fn notice_the_end(&mut self) {
-        let mut events = Vec::new();
-        self.events.take_into(&mut events, usize::MAX);
-        if events.iter().any(|event| matches!(event, Event::ConnDown { .. })) {
-            self.conn = None;
-            self.node = self.home.clone();
-        }
+/// The reply to a plain request. Any other answer counts as a reply of another kind.
+pub(crate) fn into_reply(answer: Answer) -> Reply {
+    if let Answer::Plain(reply) = answer { reply } else { Reply::Done }
+}
+
+/// The server's error, if it has refused the request.
+pub(crate) fn refusal<T>(result: &Result<T, RequestError>) -> Option<ServerError> {
+    match result {
+        Err(RequestError::Failed(Failure::Refused(code))) => Some(ServerError { code: *code }),
+        _ => None,
     }
 }
 

@@ -1,6 +1,7 @@
 //! `tidegate verify` and `tidegate cutover` with the real binary.
 
 mod cutover;
+mod distance;
 mod failback;
 mod group;
 mod readiness;

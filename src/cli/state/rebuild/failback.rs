@@ -19,8 +19,9 @@ use clap::Args;
 use self::summary::{Obstacle, Progress, Summary, Uncopied};
 use super::outcome::Outcome;
 use super::{Decided, RebuildArgs, Tail, check_ends, check_files, check_refused, look, peer};
+use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::Direction;
-use crate::cli::clusters::in_parallel;
+use crate::cli::clusters::with_clusters;
 use crate::cli::local_source::LocalSource;
 use crate::cli::remote::SourceHandle;
 use crate::cli::shared_source::SharedSource;
@@ -220,8 +221,13 @@ fn never_copied(
     config.direction(key).iter().for_each(|it| old.set_direction(key, &it.reversed()));
     let forward = verify::exact_mirror(&old, key).map_err(peer)?;
     let forward = look::with_discovered(&old, forward, None).map_err(peer)?;
-    let found = in_parallel(&old, &forward, &forward.topics, async |clusters, topic| {
-        let (name, info) = (&topic.upstream, clusters.up.describe(&topic.upstream).await?);
+    let infos = with_clusters(&old, &forward, async |clusters| {
+        try_side_by_side(&forward.topics, async |topic| clusters.up.topic(&topic.upstream).await)
+            .await
+    });
+    let infos = infos.map_err(|error| peer(error.to_string()))?;
+    let found = forward.topics.iter().zip(infos).flat_map(|(topic, info)| {
+        let name = &topic.upstream;
         let rows = info.iter().flat_map(|info| &info.partitions);
         let is_copied = |id| outcomes.iter().any(|it| it.downstream == *name && it.partition == id);
         let rows = rows.filter(|row| row.messages_count > 0 && !is_copied(Some(row.id)));
@@ -230,10 +236,9 @@ fn never_copied(
             partition: row.id,
             offsets: row.end().saturating_sub(row.messages_count)..row.end(),
         });
-        Ok(uncopied.collect::<Vec<_>>())
+        uncopied.collect::<Vec<_>>()
     });
-    let found: Result<Vec<_>, _> = found.into_iter().collect();
-    Ok(found.map_err(|error| peer(error.to_string()))?.into_iter().flatten().collect())
+    Ok(found.collect())
 }
 
 /// A refused partition stops at its saved entry. Without one under its names it starts as new.

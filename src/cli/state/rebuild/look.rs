@@ -1,33 +1,26 @@
-//! Performs the requests of the rebuild searches on both clusters. It decides nothing.
+//! Performs the requests of the rebuild searches on both clusters, for many partitions side by
+//! side. It decides nothing.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::batch::TopicName;
-use crate::cli::authority::{AuthoritySearch, NodeLinks};
+use crate::cli::clusters::{Clusters, with_clusters};
 use crate::cli::state::forget::Selection;
 use crate::cli::{report, topics};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark;
-use crate::iggy_wire::management::{self, Call};
-use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify};
-use crate::ingest::history::{end_of_empty_reply, end_of_last_poll, fingerprint};
+use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{PollFrom, Record, TopicInfo, Verify};
+use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;
-use crate::shard::cluster::nodes::Nodes;
 use crate::shard::driver::clock::wall;
-use crate::shard::driver::link::Link;
-use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::event::{Failure, RequestError};
-use crate::shard::pipeline::conns::look_up;
 use crate::shard::rebuild::agreement::{Agreement, Evidence, agreed};
 use crate::shard::rebuild::entry::Identity;
 use crate::shard::rebuild::reverse::reversed;
-use crate::shard::rebuild::{
-    Counted, LARGEST_REPLY, ReadRequest, Refusal, Search, Side, Step, Verdict,
-};
+use crate::shard::rebuild::{Counted, ReadRequest, Refusal, Search, Side, Step, Verdict};
 use crate::statefile::{FeedState, LastMessage};
 use crate::time::UnixMicros;
 
@@ -90,14 +83,28 @@ pub(super) struct Searched {
     pub before: Option<LastMessage>,
 }
 
-/// The connections to both clusters of a source.
-struct Links<'a> {
-    source: &'a MirrorPlan,
-    up: Link,
-    down: Link,
-    /// The destination node that is read for the current partition. A single server needs none.
-    authority: Option<Arc<str>>,
-    nodes: NodeLinks,
+/// One partition to examine, with the lookups of its topics.
+#[derive(Clone, Copy)]
+struct PartitionPair<'a> {
+    /// Index into the source's topics.
+    topic: usize,
+    partition: u32,
+    up: &'a TopicInfo,
+    down: &'a TopicInfo,
+}
+
+/// What there is to do for a partition, or for a whole topic.
+enum Examination<'a> {
+    /// The lookups alone have the result.
+    Done(Looked),
+    Search(PartitionPair<'a>),
+}
+
+/// The logs of one partition on both clusters.
+struct Logs<'a> {
+    up: PartitionClient<'a>,
+    /// At a node that shows the true end.
+    down: PartitionClient<'a>,
 }
 
 /// The source with the topics that its patterns match. A skipped copy counts only if it is `named`,
@@ -114,24 +121,36 @@ pub(super) fn with_discovered(
 }
 
 pub(super) fn discover(config: &Config, source: &MirrorPlan) -> Result<topics::Topics, String> {
-    with_links(config, source, async |links| {
-        topics::discover(config, source, &mut links.up, &mut links.down).await
-    })
+    with_both(config, source, async |clusters| topics::discover(config, source, clusters).await)
 }
 
-/// Examines the selected partitions one by one. Fails on a cluster error.
+/// Examines the selected partitions. Fails on a cluster error.
 pub(super) fn look(config: &Config, wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
-    with_links(config, wanted.source, async |links| {
+    with_both(config, wanted.source, async |clusters| {
+        let Clusters { up, down } = clusters;
         // A send of a daemon that has just died may still be appended.
-        let several = links.nodes().await?.are_several();
+        let several = down.nodes().await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
-        let mut looked = Vec::new();
-        for (index, topic) in wanted.source.topics.iter().enumerate() {
-            if wanted.selection.is_none_or(|selection| selection.names(&topic.upstream)) {
-                links.topic(wanted, index, topic, &mut looked).await?;
+        let selected = wanted.source.topics.iter().enumerate().filter(|(_, topic)| {
+            wanted.selection.is_none_or(|selection| selection.names(&topic.upstream))
+        });
+        let lookups = try_side_by_side(selected, async |(index, topic)| {
+            let both = monoio::join!(up.topic(&topic.upstream), down.topic(&topic.downstream));
+            Ok((index, both.0?, both.1?))
+        });
+        let lookups = lookups.await?;
+        let all = lookups
+            .iter()
+            .flat_map(|(index, up, down)| examinations(wanted, *index, up.as_ref(), down.as_ref()));
+        let reported_at = Cell::new(Instant::now());
+        try_side_by_side(all, async |examination| match examination {
+            Examination::Done(looked) => Ok(looked),
+            Examination::Search(pair) => {
+                let answer = search_partition(clusters, wanted, pair, &reported_at).await?;
+                Ok(Looked { topic: pair.topic, partition: Some(pair.partition), answer })
             }
-        }
-        Ok(looked)
+        })
+        .await
     })
 }
 
@@ -141,15 +160,18 @@ pub(super) fn ends(
     source: &MirrorPlan,
     of: &[(TopicName, u32)],
 ) -> Result<Vec<u64>, String> {
-    with_links(config, source, async |links| {
-        let mut ends = Vec::new();
-        for (topic, partition) in of {
-            if let Some(down) = links.describe(Side::Destination, topic).await? {
-                links.go_to_authority(topic, *partition, down.created_at).await?;
-            }
-            ends.push(links.destination_end(topic, *partition).await?);
-        }
-        Ok(ends)
+    with_both(config, source, async |Clusters { down, .. }: &Clusters| {
+        let names: BTreeSet<&TopicName> = of.iter().map(|(name, _)| name).collect();
+        let infos = try_side_by_side(names, async |name| Ok((name, down.topic(name).await?)));
+        let infos: BTreeMap<_, _> = infos.await?.into_iter().collect();
+        try_side_by_side(of, async |(name, partition)| {
+            let log = match &infos[name] {
+                Some(info) => down.partition(name, *partition, info).await?,
+                None => down.partition_at_any_node(name, *partition),
+            };
+            stored_end(&log).await
+        })
+        .await
     })
 }
 
@@ -160,198 +182,223 @@ pub(super) fn turn_around(
     source: &MirrorPlan,
     topics: &BTreeSet<(&TopicName, &TopicName)>,
 ) -> Result<(), String> {
-    with_links(config, source, async |links| {
-        for (upstream, downstream) in topics {
-            let (stream, topic) = (&upstream.stream, &upstream.topic);
-            let list = Call::Groups { stream: stream.clone(), topic: topic.clone() };
-            // Marks that cannot be listed do not stop the daemon either.
-            let Ok(management::Answer::Groups(groups)) = links.up.call(&list).await else {
-                continue;
+    let remove = async |Clusters { up, .. }: &Clusters| {
+        try_side_by_side(topics, async |(upstream, downstream)| {
+            let groups = match up.groups(upstream).await {
+                Err(error) if error.is_unavailable() => return Err(error),
+                // Marks that cannot be listed do not stop the daemon either.
+                groups => groups.unwrap_or_default(),
             };
             let origins = mark::origins(groups.iter().map(|group| &*group.name));
             for origin in origins.iter().filter(|origin| origin.has_name(downstream)) {
-                let (stream, topic, group) = (stream.clone(), topic.clone(), origin.group().into());
-                let delete = Call::DeleteGroup { stream, topic, group };
-                // A follower refuses the first attempt, and the link moves to the leader.
-                if links.up.call(&delete).await.is_err() && links.up.call(&delete).await.is_err() {
-                    return Err(format!(
-                        "cluster {} did not delete the consumer group {:?}, which marks {upstream} \
-                         as a copy; no position was changed; run the command again",
-                        source.from.key,
+                let TopicName { stream, topic } = (*upstream).clone();
+                let delete = Call::DeleteGroup { stream, topic, group: origin.group().into() };
+                up.call(&delete).await.map_err(|AdminError { cluster, cause }| {
+                    let why = format!(
+                        "it did not delete the consumer group {:?}, which marks {upstream} as a \
+                         copy ({cause})",
                         origin.group()
-                    ));
-                }
+                    );
+                    AdminError::unavailable(&cluster, why)
+                })?;
             }
-        }
-        Ok(())
-    })
+            Ok(())
+        })
+        .await
+    };
+    let removed = with_both(config, source, remove).map(drop);
+    removed.map_err(|why| format!("{why}; no position was changed; run the command again"))
 }
 
-fn with_links<T>(
+fn with_both<T>(
     config: &Config,
     source: &MirrorPlan,
-    work: impl AsyncFnOnce(&mut Links<'_>) -> Result<T, String>,
+    work: impl AsyncFnOnce(&Clusters) -> Result<T, AdminError>,
 ) -> Result<T, String> {
-    let failed = |error: io::Error| format!("cannot connect to the clusters: {error}");
-    let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().map_err(failed)?;
-    runtime.block_on(async {
-        let resolver = ResolverThread::for_clusters(&config.access);
-        let resolver = resolver.and_then(Resolver::new).map_err(failed)?;
-        let up = Link::new(source.from.clone(), resolver.clone());
-        let down = Link::new(source.to.clone(), resolver.clone());
-        let nodes = NodeLinks::new(source.to.clone(), resolver);
-        let mut links = Links { source, up, down, authority: None, nodes };
-        let done = work(&mut links).await;
-        links.nodes.close().await;
-        links.up.close().await;
-        links.down.close().await;
-        done
-    })
+    with_clusters(config, source, work).map_err(|error| error.to_string())
 }
 
-impl Links<'_> {
-    async fn topic(
-        &mut self,
-        wanted: Wanted<'_>,
-        index: usize,
-        topic: &TopicPlan,
-        looked: &mut Vec<Looked>,
-    ) -> Result<(), String> {
-        let source = wanted.source;
-        let up = self.describe(Side::Upstream, &topic.upstream).await?;
-        let down = self.describe(Side::Destination, &topic.downstream).await?;
-        let only = wanted.selection.and_then(|selection| selection.partition);
-        let missing = |name: &TopicName, key: &str, to_do| Looked {
+/// What there is to do for the topic with this index, given its lookups on both clusters.
+fn examinations<'a>(
+    wanted: Wanted<'_>,
+    index: usize,
+    up: Option<&'a TopicInfo>,
+    down: Option<&'a TopicInfo>,
+) -> Vec<Examination<'a>> {
+    let (source, topic) = (wanted.source, &wanted.source.topics[index]);
+    let only = wanted.selection.and_then(|selection| selection.partition);
+    let missing = |name: &TopicName, key: &str, to_do| {
+        Examination::Done(Looked {
             topic: index,
             partition: only,
             answer: Answer::Missing(format!("{name} does not exist on cluster {key}"), to_do),
-        };
-        let Some(up) = up else {
-            let to_do = "restore it, or correct include";
-            looked.push(missing(&topic.upstream, &source.from.key, to_do));
-            return Ok(());
-        };
-        let count = down.as_ref().map_or(0, |down| down.partitions_count);
-        let is_absent = |old: &&FeedState| {
-            (&old.downstream, &old.upstream) == (&topic.upstream, &topic.downstream)
-                && old.is_reversed(up.created_at)
-                && old.partition >= count
-                && only.is_none_or(|only| only == old.partition)
-                && wanted.accept.is_empty()
-        };
-        let absent: Vec<&FeedState> = wanted.saved.iter().filter(is_absent).collect();
-        looked.extend(absent.iter().map(|&old| Looked {
+        })
+    };
+    let Some(up) = up else {
+        let to_do = "restore it, or correct include";
+        return vec![missing(&topic.upstream, &source.from.key, to_do)];
+    };
+    let count = down.map_or(0, |down| down.partitions_count);
+    let is_absent = |old: &&FeedState| {
+        (&old.downstream, &old.upstream) == (&topic.upstream, &topic.downstream)
+            && old.is_reversed(up.created_at)
+            && old.partition >= count
+            && only.is_none_or(|only| only == old.partition)
+            && wanted.accept.is_empty()
+    };
+    let absent: Vec<&FeedState> = wanted.saved.iter().filter(is_absent).collect();
+    let mut all = Vec::from_iter(absent.iter().map(|&old| {
+        Examination::Done(Looked {
             topic: index,
             partition: Some(old.partition),
             answer: Answer::Absent(Box::new(old.clone())),
-        }));
-        let Some(down) = down else {
-            let is_new = wanted.saved.iter().all(|it| it.upstream != topic.upstream);
-            if (wanted.skips_new && is_new) || !absent.is_empty() {
-                return Ok(());
-            }
-            let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
+        })
+    }));
+    let Some(down) = down else {
+        let is_new = wanted.saved.iter().all(|it| it.upstream != topic.upstream);
+        if (wanted.skips_new && is_new) || !absent.is_empty() {
+            return all;
+        }
+        let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
                 the copy start over";
-            looked.push(missing(&topic.downstream, &source.to.key, to_do));
-            return Ok(());
-        };
-        let partitions: Vec<u32> = match only {
-            _ if !wanted.accept.is_empty() => wanted.accept.keys().copied().collect(),
-            Some(only) => vec![only],
-            None => (0..up.partitions_count).collect(),
-        };
-        let is_there = |id: &u32| absent.iter().all(|old| old.partition != *id);
-        for partition in partitions.into_iter().filter(is_there) {
-            let answer = if partition >= up.partitions_count {
-                let (name, has) = (&topic.upstream, up.partitions_count);
-                let why = format!("upstream {name} has {has} partitions, numbered from 0");
-                Answer::Missing(why, "name one of those")
-            } else {
-                self.partition(wanted, topic, partition, &up, &down).await?
-            };
-            looked.push(Looked { topic: index, partition: Some(partition), answer });
-        }
-        Ok(())
+        all.push(missing(&topic.downstream, &source.to.key, to_do));
+        return all;
+    };
+    let partitions: Vec<u32> = match only {
+        _ if !wanted.accept.is_empty() => wanted.accept.keys().copied().collect(),
+        Some(only) => vec![only],
+        None => (0..up.partitions_count).collect(),
+    };
+    let is_there = |id: &u32| absent.iter().all(|old| old.partition != *id);
+    for partition in partitions.into_iter().filter(is_there) {
+        all.push(if partition >= up.partitions_count {
+            let (name, has) = (&topic.upstream, up.partitions_count);
+            let why = format!("upstream {name} has {has} partitions, numbered from 0");
+            let answer = Answer::Missing(why, "name one of those");
+            Examination::Done(Looked { topic: index, partition: Some(partition), answer })
+        } else {
+            Examination::Search(PartitionPair { topic: index, partition, up, down })
+        });
     }
+    all
+}
 
-    async fn partition(
-        &mut self,
-        wanted: Wanted<'_>,
-        topic: &TopicPlan,
-        partition: u32,
-        up: &TopicInfo,
-        down: &TopicInfo,
-    ) -> Result<Answer, String> {
-        let identity = Identity {
-            upstream: topic.upstream.clone(),
-            downstream: topic.downstream.clone(),
-            partition,
-            upstream_created_at: up.created_at,
-            downstream_created_at: down.created_at,
-        };
-        let accept = wanted.accept.get(&partition).copied();
-        if partition >= down.partitions_count && accept.is_some() {
-            let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
-            return Ok(Answer::Missing(why, "add the partition to the destination first"));
+/// `reported_at` is the time of the latest progress line of any search.
+async fn search_partition(
+    clusters: &Clusters,
+    wanted: Wanted<'_>,
+    pair: PartitionPair<'_>,
+    reported_at: &Cell<Instant>,
+) -> Result<Answer, AdminError> {
+    let PartitionPair { partition, up, down, .. } = pair;
+    let topic: &TopicPlan = &wanted.source.topics[pair.topic];
+    let identity = Identity {
+        upstream: topic.upstream.clone(),
+        downstream: topic.downstream.clone(),
+        partition,
+        upstream_created_at: up.created_at,
+        downstream_created_at: down.created_at,
+    };
+    let accept = wanted.accept.get(&partition).copied();
+    if partition >= down.partitions_count && accept.is_some() {
+        let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
+        return Ok(Answer::Missing(why, "add the partition to the destination first"));
+    }
+    let (verdict, evidence) = (Verdict::Empty, Evidence::default());
+    let mut it =
+        Searched { identity, verdict, evidence, reversed: None, agreement: None, before: None };
+    if partition >= down.partitions_count {
+        // The daemon creates the partition when it starts.
+        return Ok(Answer::Searched(Box::new(it)));
+    }
+    let counted =
+        Counted { upstream: messages(up, partition), destination: messages(down, partition) };
+    let logs = Logs {
+        up: clusters.up.partition_at_any_node(&topic.upstream, partition).with_sizes_of(up),
+        down: clusters.down.partition(&topic.downstream, partition, down).await?,
+    };
+    let own = wanted.saved.iter().find(|saved| it.identity.is_of(saved));
+    let old = wanted.saved.iter().find(|old| own.is_none() && it.identity.reverses(old));
+    let turned = old.map(|old| reversed(old, wall().0));
+    let saved = turned.as_ref().or(own);
+    let map = saved.filter(|saved| it.identity.is_of(saved)).map(FeedState::map);
+    let mut search = Search::new(accept, counted, map);
+    let progress = |read, end| {
+        if !wanted.quiet && reported_at.get().elapsed() >= PROGRESS_EVERY {
+            reported_at.set(Instant::now());
+            let name = &topic.upstream;
+            report::complain(&format!("{name} partition {partition}: read {read} of {end}"));
         }
-        let (verdict, evidence) = (Verdict::Empty, Evidence::default());
-        let mut it =
-            Searched { identity, verdict, evidence, reversed: None, agreement: None, before: None };
-        if partition >= down.partitions_count {
-            // The daemon creates the partition when it starts.
-            return Ok(Answer::Searched(Box::new(it)));
+    };
+    it.verdict = logs.search(&mut search, progress).await?;
+    it.evidence.is_reversed = turned.is_some();
+    (it.evidence.unmapped, it.evidence.common_end) = (search.unmapped(), search.common_end());
+    if !matches!(it.verdict, Verdict::Found { .. }) {
+        logs.gather(&mut it, saved, down).await?;
+    }
+    it.reversed = old.cloned().zip(turned);
+    Ok(Answer::Searched(Box::new(it)))
+}
+
+impl Logs<'_> {
+    /// `progress` gets how much of the log is read, and its end.
+    async fn search(
+        &self,
+        search: &mut Search,
+        progress: impl Fn(u64, u64),
+    ) -> Result<Verdict, AdminError> {
+        let mut ask = search.ask();
+        loop {
+            let ReadRequest { side, from, count, limit } = ask;
+            let log = if side == Side::Upstream { &self.up } else { &self.down };
+            let step = match log.poll_once(from, count, limit).await {
+                Ok(polled) => search.polled(&polled),
+                Err(error) => search.failed(error.failure().ok_or_else(|| error.clone())?),
+            };
+            ask = match step {
+                Step::Ask(next) => next,
+                Step::AskAgain(next) => {
+                    monoio::time::sleep(LOOK_AGAIN).await;
+                    next
+                }
+                Step::Done(verdict) => return Ok(verdict),
+            };
+            if let Some((read, end)) = search.progress() {
+                progress(read, end);
+            }
         }
-        let counted =
-            Counted { upstream: messages(up, partition), destination: messages(down, partition) };
-        self.go_to_authority(&topic.downstream, partition, down.created_at).await?;
-        let own = wanted.saved.iter().find(|saved| it.identity.is_of(saved));
-        let old = wanted.saved.iter().find(|old| own.is_none() && it.identity.reverses(old));
-        let turned = old.map(|old| reversed(old, wall().0));
-        let saved = turned.as_ref().or(own);
-        let map = saved.filter(|saved| it.identity.is_of(saved)).map(FeedState::map);
-        let mut search = Search::new(accept, counted, map);
-        it.verdict = self.search(wanted, topic, partition, &mut search).await?;
-        it.evidence.is_reversed = turned.is_some();
-        (it.evidence.unmapped, it.evidence.common_end) = (search.unmapped(), search.common_end());
-        if !matches!(it.verdict, Verdict::Found { .. }) {
-            self.gather(&mut it, saved, down).await?;
-        }
-        it.reversed = old.cloned().zip(turned);
-        Ok(Answer::Searched(Box::new(it)))
     }
 
     /// Reads what else can tell the position, where the search has found no single place.
     async fn gather(
-        &mut self,
+        &self,
         it: &mut Searched,
         saved: Option<&FeedState>,
         down: &TopicInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), AdminError> {
         let Searched { identity, verdict, evidence: seen, .. } = it;
         if matches!(verdict, Verdict::Refused(Refusal::NoAnswer { .. })) {
             return Ok(());
         }
-        let Identity { upstream, downstream, partition, .. } = &*identity;
-        seen.earliest = self.earliest(upstream, *partition).await;
+        // Without the start of the log, what depends on it is refused or left unsaid.
+        seen.earliest = self.up.log_start().await.ok();
         let same = saved.filter(|it| it.upstream_created_at == identity.upstream_created_at);
         let is_named = matches!(verdict, Verdict::Accepted { .. });
         if let Some((same, last)) = same.filter(|_| !is_named).and_then(|it| Some((it, it.last?))) {
-            let original =
-                self.message(Side::Upstream, (upstream, *partition), last.offset).await?;
+            let original = message(&self.up, last.offset).await?;
             let is_expired = seen.earliest.is_some_and(|earliest| earliest > last.offset);
             seen.has_changed = original != Some(last) && !is_expired;
             let at = same.map().downstream(last.offset).filter(|_| identity.is_of(same));
             let is_repeated = same.map().unshared().next().is_some();
             if let Some(at) = at.filter(|_| seen.is_reversed || is_repeated) {
-                let place = (downstream, *partition);
-                let copy = self.message(Side::Destination, place, at).await?;
-                let first = self.message(Side::Destination, place, 0).await?;
+                let copy = message(&self.down, at).await?;
+                let first = message(&self.down, 0).await?;
                 let produced = UnixMicros(last.fingerprint.origin_timestamp);
                 seen.has_last =
                     original == Some(last) && copy == Some(LastMessage { offset: at, ..last });
                 seen.is_trimmed = down.may_have_removed_since(produced, wall())
                     && first.is_none_or(|first| first.offset > at)
-                    && self.destination_end(downstream, *partition).await? > at;
+                    && stored_end(&self.down).await? > at;
             }
         }
         it.agreement = agreed(verdict, identity, saved, seen);
@@ -360,191 +407,44 @@ impl Links<'_> {
             _ => it.agreement.map(|agreement| agreement.position),
         };
         if let Some(offset) = position.and_then(|position| position.checked_sub(1)) {
-            it.before = self.anchor(upstream, *partition, offset).await;
+            it.before = self.anchor(offset).await;
         }
         Ok(())
-    }
-
-    /// The first message of a partition from `offset` on.
-    async fn message(
-        &mut self,
-        side: Side,
-        (name, partition): (&TopicName, u32),
-        offset: u64,
-    ) -> Result<Option<LastMessage>, String> {
-        let from = if offset == 0 { PollFrom::First } else { PollFrom::Offset(offset) };
-        let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
-        let polled = self.poll(ask, name, partition).await;
-        let polled = polled.map_err(|error| self.explain(side, error))?;
-        let records = polled.scan(Verify::FramingOnly).map_err(|error| error.to_string())?;
-        Ok(first_message(&records))
     }
 
     /// The upstream message at `offset`, if it is sound and small enough to be read at each start.
-    async fn anchor(
-        &mut self,
-        name: &TopicName,
-        partition: u32,
-        offset: u64,
-    ) -> Option<LastMessage> {
-        let (side, from) = (Side::Upstream, PollFrom::Offset(offset));
-        let ask = ReadRequest { side, from, count: 1, limit: ANCHOR_REPLY };
-        let records = self.poll(ask, name, partition).await.ok()?.scan(Verify::Full).ok()?;
-        first_message(&records).filter(|message| message.offset == offset)
+    async fn anchor(&self, offset: u64) -> Option<LastMessage> {
+        let polled = self.up.poll_once(PollFrom::Offset(offset), 1, ANCHOR_REPLY).await.ok()?;
+        first_message(&polled.scan(Verify::Full).ok()?).filter(|message| message.offset == offset)
     }
+}
 
-    /// The offset after the last message. After a crash the server may report a higher end.
-    async fn destination_end(&mut self, name: &TopicName, partition: u32) -> Result<u64, String> {
-        let mut poll = async |from| {
-            let side = Side::Destination;
-            let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
-            let polled = self.poll(ask, name, partition).await;
-            let polled = polled.map_err(|error| self.explain(side, error))?;
-            let records = polled.scan(Verify::FramingOnly).map_err(|error| error.to_string())?;
-            let first = records.first().map(Record::first_offset);
-            Ok::<_, String>((first, end_of_last_poll(&polled, &records)))
-        };
-        let (last, end) = poll(PollFrom::Last).await?;
-        let mut search = LastBelow::new(if last.is_none() { end } else { 0 }, 0);
-        while let Some(offset) = search.probe() {
-            search.handle_reply(poll(PollFrom::Offset(offset)).await?.0)?;
-        }
-        Ok(search.end().unwrap_or(end))
-    }
+/// The first message of a partition from `offset` on.
+async fn message(
+    log: &PartitionClient<'_>,
+    offset: u64,
+) -> Result<Option<LastMessage>, AdminError> {
+    let from = if offset == 0 { PollFrom::First } else { PollFrom::Offset(offset) };
+    Ok(first_message(log.message_at(from).await?.as_slice()))
+}
 
-    /// Where the upstream log begins. Without it, what depends on it is refused or left unsaid.
-    async fn earliest(&mut self, name: &TopicName, partition: u32) -> Option<u64> {
-        let (side, from) = (Side::Upstream, PollFrom::First);
-        let ask = ReadRequest { side, from, count: 1, limit: LARGEST_REPLY };
-        let polled = self.poll(ask, name, partition).await.ok()?;
-        let records = polled.scan(Verify::FramingOnly).ok()?;
-        Some(records.first().map_or_else(|| end_of_empty_reply(&polled), Record::first_offset))
+/// The offset after the last message. After a crash the server may report a higher end.
+async fn stored_end(log: &PartitionClient<'_>) -> Result<u64, AdminError> {
+    let last = log.poll(PollFrom::Last, 1).await?;
+    let records = log.records(&last)?;
+    let end = end_of_last_poll(&last, &records);
+    let mut search = LastBelow::new(if records.is_empty() { end } else { 0 }, 0);
+    while let Some(offset) = search.probe() {
+        let found = log.message_at(PollFrom::Offset(offset)).await?;
+        let handled = search.handle_reply(found.as_ref().map(Record::first_offset));
+        handled.map_err(|why| AdminError::malformed(log.cluster(), why))?;
     }
-
-    async fn search(
-        &mut self,
-        wanted: Wanted<'_>,
-        topic: &TopicPlan,
-        partition: u32,
-        search: &mut Search,
-    ) -> Result<Verdict, String> {
-        let mut reported_at = Instant::now();
-        let mut ask = search.ask();
-        loop {
-            let name = if ask.side == Side::Upstream { &topic.upstream } else { &topic.downstream };
-            let step = match self.poll(ask, name, partition).await {
-                Ok(polled) => search.polled(&polled),
-                Err(RequestError::Failed(failure)) => search.failed(&failure),
-                Err(unreachable) => return Err(self.explain(ask.side, unreachable)),
-            };
-            ask = match step {
-                Step::Ask(next) => next,
-                Step::AskAgain(next) => {
-                    self.side(next.side).close().await;
-                    monoio::time::sleep(LOOK_AGAIN).await;
-                    next
-                }
-                Step::Done(verdict) => return Ok(verdict),
-            };
-            if let Some((read, end)) = search.progress()
-                && !wanted.quiet
-                && reported_at.elapsed() >= PROGRESS_EVERY
-            {
-                reported_at = Instant::now();
-                let name = &topic.upstream;
-                report::complain(&format!("{name} partition {partition}: read {read} of {end}"));
-            }
-        }
-    }
-
-    async fn poll(
-        &mut self,
-        ask: ReadRequest,
-        name: &TopicName,
-        partition: u32,
-    ) -> Result<Polled, RequestError> {
-        let ReadRequest { side, from, count, limit } = ask;
-        let (stream, topic) = (name.stream.clone(), name.topic.clone());
-        let poll = Request::Poll { stream, topic, partition, from, count };
-        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        match self.side(side).ask_within(&poll, limit).await? {
-            Reply::Polled(polled) => Ok(polled),
-            _ => Err(RequestError::Failed(Failure::Malformed("unexpected reply type".into()))),
-        }
-    }
-
-    fn side(&mut self, side: Side) -> &mut Link {
-        match (side, &self.authority) {
-            (Side::Upstream, _) => &mut self.up,
-            (Side::Destination, Some(node)) => self.nodes.link(node),
-            (Side::Destination, None) => &mut self.down,
-        }
-    }
-
-    /// Looks up a topic at a configured address.
-    async fn describe(
-        &mut self,
-        side: Side,
-        name: &TopicName,
-    ) -> Result<Option<TopicInfo>, String> {
-        let link = if side == Side::Upstream { &mut self.up } else { &mut self.down };
-        match link.ask(&look_up(name)).await {
-            Ok(Reply::Topic(info)) => Ok(info),
-            Ok(_) => Ok(None),
-            Err(error) if refusal(&error).is_some_and(ServerError::is_not_found) => Ok(None),
-            Err(error) => Err(self.explain(side, error)),
-        }
-    }
-
-    /// The destination's nodes. If its server will never tell, they are the configured addresses.
-    async fn nodes(&mut self) -> Result<Nodes, String> {
-        let to = &self.source.to;
-        let roster = match self.down.ask(&Request::ClusterMetadata).await {
-            Ok(Reply::Cluster(roster)) => roster,
-            Ok(_) => return Err(format!("cluster {}: unexpected reply type", to.key)),
-            Err(error) if refusal(&error).is_some_and(|it| !it.is_passing()) => Vec::new(),
-            Err(error) => return Err(self.explain(Side::Destination, error)),
-        };
-        let place =
-            self.down.place().ok_or_else(|| format!("cluster {}: not connected", to.key))?;
-        Ok(Nodes::new(&to.addresses, &roster, place))
-    }
-
-    /// From now on, reads the destination at a node that shows the true end of this partition.
-    async fn go_to_authority(
-        &mut self,
-        topic: &TopicName,
-        partition: u32,
-        created_at: u64,
-    ) -> Result<(), String> {
-        self.authority = None;
-        let nodes = &self.nodes().await?;
-        if nodes.are_several() {
-            let start = self.down.place();
-            let search = AuthoritySearch { nodes, start, topic, partition, created_at };
-            self.authority = Some(self.nodes.authority(search).await?);
-        }
-        Ok(())
-    }
-
-    fn explain(&self, side: Side, error: RequestError) -> String {
-        let cluster = if side == Side::Upstream { &self.source.from } else { &self.source.to };
-        let why = match error {
-            RequestError::Unreachable(error) => error.to_string(),
-            RequestError::Failed(failure) => failure.to_string(),
-        };
-        format!("cluster {}: {why}", cluster.key)
-    }
+    Ok(search.end().unwrap_or(end))
 }
 
 fn first_message(records: &[Record]) -> Option<LastMessage> {
     let message = records.iter().flat_map(Record::messages).next()?;
     Some(LastMessage { offset: message.offset, fingerprint: fingerprint(&message) })
-}
-
-fn refusal(error: &RequestError) -> Option<ServerError> {
-    let RequestError::Failed(Failure::Refused(code)) = *error else { return None };
-    Some(ServerError { code })
 }
 
 fn messages(info: &TopicInfo, partition: u32) -> u64 {

@@ -1,12 +1,23 @@
 //! The comparison against two logs in memory.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
 
 use super::*;
+use crate::admin_client::testing::run_until_stalled;
 use crate::batch::{Gap, OffsetMap, TopicName};
 use crate::iggy_wire::record::{Message, build_record};
+use crate::iggy_wire::{Polled, Verify};
+use crate::shard::event::{Failure, RequestError};
 use crate::statefile::LastMessage;
+
+/// Seven messages that each have a record of their own.
+const POLL_BYTES: u64 = 7 * 330;
 
 const ALL: Options = Options {
     from: 0,
@@ -62,6 +73,56 @@ impl Log {
     }
 }
 
+/// A poll, and where its reply goes.
+type QueuedPoll = (PollFrom, u32, oneshot::Sender<Result<Polled, AdminError>>);
+
+/// One side, whose polls wait until the test answers them.
+#[derive(Default)]
+struct QueuedLog {
+    cluster: Arc<str>,
+    polls: RefCell<Vec<QueuedPoll>>,
+}
+
+impl LogReader for QueuedLog {
+    fn cluster(&self) -> &Arc<str> {
+        &self.cluster
+    }
+
+    fn poll_bytes(&self) -> u64 {
+        POLL_BYTES
+    }
+
+    async fn read(&self, from: PollFrom, count: u32, _: u64) -> Result<Polled, AdminError> {
+        let (caller, reply) = oneshot::channel();
+        self.polls.borrow_mut().push((from, count, caller));
+        reply.await.expect("every poll is answered")
+    }
+}
+
+/// Runs a comparison. `answer` gets the side, 0 for upstream, and the poll. `between` is called
+/// before each round trip.
+fn compare(
+    entry: &FeedState,
+    options: Options,
+    mut between: impl FnMut(),
+    mut answer: impl FnMut(usize, PollFrom, u32) -> Result<Polled, AdminError>,
+) -> Result<(Tally, Option<Difference>), AdminError> {
+    let sides = [QueuedLog::default(), QueuedLog::default()];
+    let logs = Logs { originals: &sides[0], copies: &sides[1], memory: &ReplyMemory::new() };
+    let mut comparison = pin!(Comparison::new(&logs, entry, options).unwrap().run(&|_| ()));
+    loop {
+        if let Some(result) = run_until_stalled(comparison.as_mut()) {
+            return result;
+        }
+        between();
+        for (side, log) in sides.iter().enumerate() {
+            for (from, count, caller) in log.polls.take() {
+                let _ = caller.send(answer(side, from, count));
+            }
+        }
+    }
+}
+
 #[derive(Clone)]
 struct Mirror {
     up: Log,
@@ -106,22 +167,23 @@ impl Mirror {
         self.remap(OffsetMap::push);
     }
 
-    /// Calls `meanwhile` before each pair of polls.
+    /// Calls `meanwhile` before each round trip.
     fn run(
         &mut self,
         options: Options,
         mut meanwhile: impl FnMut(&mut Log, &mut Log),
     ) -> (Tally, Option<Difference>) {
-        let mut comparison = Comparison::new(&self.entry, options).unwrap();
-        while let Some(Polls { upstream, destination, count }) = comparison.polls() {
-            meanwhile(&mut self.up, &mut self.down);
-            let (up, down) =
-                (self.up.poll(upstream, count, 9), self.down.poll(destination, count, 5));
-            if let Some(aligned) = comparison.handle_replies(&up, &down).unwrap() {
-                comparison.handle_compared(aligned.compare());
-            }
-        }
-        comparison.finish()
+        let logs = RefCell::new([&mut self.up, &mut self.down]);
+        let between = || {
+            let [up, down] = &mut *logs.borrow_mut();
+            meanwhile(up, down);
+        };
+        // The limit of the destination cuts some replies short.
+        let answer = |side: usize, from, count| {
+            let is_cut = side == 1 && matches!(from, PollFrom::Offset(offset) if offset % 3 == 0);
+            Ok(logs.borrow()[side].poll(from, count, if is_cut { 5 } else { 9 }))
+        };
+        compare(&self.entry, options, between, answer).unwrap()
     }
 
     #[track_caller]
@@ -308,15 +370,13 @@ fn a_skipped_message_is_not_read_and_its_record_excuses_no_other() {
     mirror.gap(1);
     mirror.gap(2);
     mirror.copy(10);
-    let mut comparison = Comparison::new(&mirror.entry, ALL).unwrap();
-    while let Some(Polls { upstream, destination, count }) = comparison.polls() {
-        if let PollFrom::Offset(from) = upstream {
+    let answer = |side: usize, from, count| {
+        if let (0, PollFrom::Offset(from)) = (side, from) {
             assert!(from + u64::from(count) <= 10 || from >= 13, "{count} from {from}");
         }
-        let (up, down) =
-            (mirror.up.poll(upstream, count, 9), mirror.down.poll(destination, count, 9));
-        comparison.handle_replies(&up, &down).unwrap();
-    }
+        Ok([&mirror.up, &mirror.down][side].poll(from, count, 9))
+    };
+    compare(&mirror.entry, ALL, || (), answer).unwrap();
     assert_eq!(mirror.equal(ALL).compared, 20);
     mirror.entry.gaps[1].last = 11;
     assert_eq!(mirror.different(ALL), (Some(12), None, Field::MissingCopy));
@@ -336,12 +396,28 @@ fn messages_before_the_start_of_the_copy_are_counted() {
 #[test]
 fn a_reply_from_below_the_cursor_is_refused_and_a_large_one_narrows_the_poll() {
     let mirror = Mirror::of(30);
-    let mut comparison = Comparison::new(&mirror.entry, Options { from: 10, ..ALL }).unwrap();
-    let last = mirror.up.poll(PollFrom::Last, 1, 1);
-    comparison.handle_replies(&last, &last).unwrap();
-    let (polls, first) = (comparison.polls(), mirror.up.poll(PollFrom::First, 1, 1));
-    let error = comparison.handle_replies(&first, &first).unwrap_err();
-    assert_eq!((&*error, comparison.polls()), ("upstream: asked for offset 10, got 0", polls));
-    comparison.handle_too_large(7);
-    assert_eq!(comparison.polls().unwrap().count, 1);
+    let first = |_, _, _| Ok(mirror.up.poll(PollFrom::First, 1, 1));
+    let error = compare(&mirror.entry, Options { from: 10, ..ALL }, || (), first).unwrap_err();
+    assert_eq!(error.cause.to_string(), "asked for offset 10, got 0");
+    let too_large = RequestError::Failed(Failure::TooLarge { size: u32::MAX });
+    let narrow = |_, from, count| match count {
+        1 => Ok(mirror.up.poll(from, 1, 1)),
+        _ => Err(AdminError::new(&"east".into(), too_large.clone())),
+    };
+    assert_eq!(compare(&mirror.entry, ALL, || (), narrow).unwrap().0.compared, 30);
+}
+
+#[test]
+fn a_long_partition_is_read_ahead_in_polls_of_the_size_that_the_path_allows() {
+    let (mirror, round_trips, polled) = (Mirror::of(2_000), Cell::new(0), Cell::new(0));
+    let answer = |_, from, count| {
+        let reply = mirror.up.poll(from, count, usize::MAX);
+        assert!(reply.body_len() <= POLL_BYTES, "{count} messages");
+        polled.set(polled.get() + reply.count);
+        Ok(reply)
+    };
+    let between = || round_trips.set(round_trips.get() + 1);
+    assert_eq!(compare(&mirror.entry, ALL, between, answer).unwrap().0.compared, 2_000);
+    assert!(round_trips.get() <= 30, "{round_trips:?} round trips for 286 polls");
+    assert_eq!(polled.get(), 2 * 2_001, "only the last message is read twice");
 }

@@ -101,6 +101,26 @@ impl Fleet {
         }
     }
 
+    /// Lets the only daemon make all the requests that it can, and then answers them, until it has
+    /// no more. Returns the calls of each round trip.
+    pub fn run_side_by_side(&mut self) -> Vec<Vec<Call>> {
+        let (now, mut round_trips) = (self.now(), Vec::new());
+        loop {
+            let mut asked = Vec::new();
+            while let NextCall::Ask { topic, side, call } = self.daemons[0].machine.next_call(now) {
+                asked.push((topic, self.daemons[0].clusters[side as usize], call));
+            }
+            if asked.is_empty() {
+                return round_trips;
+            }
+            for (topic, cluster, call) in &asked {
+                let answer = self.apply(*cluster, call).map_err(RequestError::Failed);
+                self.daemons[0].machine.handle_answer(now, topic, answer);
+            }
+            round_trips.push(asked.into_iter().map(|(_, _, call)| call).collect());
+        }
+    }
+
     /// Returns whether the daemon has made a request.
     fn turn(&mut self, index: usize) -> bool {
         let now = self.now();
@@ -119,12 +139,12 @@ impl Fleet {
             self.clusters[*to].get_mut(&*downstream.topic).expect("a copy").messages.extend(new);
         }
         let clusters = [*from, *to];
-        let NextCall::Ask { side, call } = machine.next_call(now) else { return false };
+        let NextCall::Ask { topic, side, call } = machine.next_call(now) else { return false };
         let fault = self.fault.and_then(|fault| fault(&call));
         let answer = fault.unwrap_or_else(|| self.apply(clusters[side as usize], &call));
         self.calls.extend(Some(call).filter(|call| !matches!(call, Call::Plain(_))));
         let Daemon { machine, feeds, notices, .. } = &mut self.daemons[index];
-        machine.handle_answer(now, answer.map_err(RequestError::Failed));
+        machine.handle_answer(now, &topic, answer.map_err(RequestError::Failed));
         for output in machine.take_outputs() {
             match output {
                 Output::Add(feed) => {

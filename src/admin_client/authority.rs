@@ -1,0 +1,106 @@
+//! Finds the node of a cluster whose end offset can be trusted: the partition's primary if a
+//! server names it, or else the node with the highest end among a majority. The rules are those of
+//! a running feed, see [`crate::shard::cluster::quorum`] and [`crate::shard::cluster::nodes`].
+
+use std::sync::Arc;
+
+use super::{AdminClient, AdminError, ClusterAdmin, side_by_side};
+use crate::batch::TopicName;
+use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{Reply, Request};
+use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters};
+use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown};
+use crate::shard::driver::link::into_reply;
+use crate::shard::event::{Place, RequestError};
+
+/// The search for one partition.
+pub(super) struct AuthoritySearch<'a> {
+    pub client: &'a AdminClient,
+    pub nodes: &'a Nodes,
+    pub topic: &'a TopicName,
+    pub partition: u32,
+    /// The topic's creation time as a configured address shows it.
+    pub created_at: u64,
+}
+
+impl AuthoritySearch<'_> {
+    /// The address of the node to read the partition at.
+    pub async fn run(&self) -> Result<Arc<str>, AdminError> {
+        if let Some(primary) = self.primary().await {
+            return Ok(primary);
+        }
+        self.highest().await.map_err(|why| {
+            self.client.unreachable_nodes.borrow_mut().clear();
+            AdminError::unavailable(self.client.key(), why)
+        })
+    }
+
+    /// Follows redirects from a configured address. The primary must belong to this cluster and
+    /// name itself.
+    async fn primary(&self) -> Option<Arc<str>> {
+        let TopicName { stream, topic } = self.topic.clone();
+        let call = Call::Plain(Request::Primary { stream, topic, partition: self.partition });
+        let mut asked = self.client.link.place()?.address;
+        for _ in 0..=MOST_HOPS {
+            let link = self.client.node_link(&asked);
+            let Ok(Reply::Primary(node)) = link.call(&call).await.map(into_reply) else { break };
+            let place = link.place()?;
+            let address = self.nodes.locate(&node, &place)?;
+            if place.is(&address) {
+                return Some(asked);
+            }
+            self.end_at(&address).await.ok()?;
+            asked = address;
+        }
+        None
+    }
+
+    /// The node with the highest end, once a majority has answered.
+    async fn highest(&self) -> Result<Arc<str>, String> {
+        let AuthoritySearch { client, nodes, topic, partition, .. } = *self;
+        let mut heard = Heard::default();
+        let mut silent = String::new();
+        for Voters { addresses, .. } in nodes.voters() {
+            let ends = side_by_side(&addresses, async |address| self.end_at(address).await).await;
+            let mut shown = Vec::new();
+            silent.clear();
+            for (address, end) in addresses.into_iter().zip(ends) {
+                let place = client.node_link(&address).place();
+                let peer = place.map_or_else(|| address.clone(), |place| place.peer);
+                match end {
+                    Ok(end) => shown.push(Shown { place: Place { address, peer }, end }),
+                    Err(why) => silent.push_str(&format!("; {address}: {why}")),
+                }
+            }
+            heard = heard.max(quorum::heard(nodes, None, &shown));
+            let is_majority = heard.nodes >= nodes.majority();
+            if let Some(highest) = quorum::highest(&shown).filter(|_| is_majority) {
+                return Ok(highest.place.address.clone());
+            }
+        }
+        Err(format!("{topic} partition {partition}: {}", nodes.too_few(heard, &silent)))
+    }
+
+    /// Where the partition ends at this node, or why the node has no vote.
+    async fn end_at(&self, node: &Arc<str>) -> Result<u64, String> {
+        let unreachable = &self.client.unreachable_nodes;
+        let link = self.client.node_link(node);
+        let mut query = EndOffsetQuery::new(self.topic, self.partition, self.created_at);
+        loop {
+            if let Some(why) = unreachable.borrow().get(node) {
+                return Err(why.clone());
+            }
+            let reply = match link.call(&Call::Plain(query.request())).await {
+                Ok(answer) => Ok(into_reply(answer)),
+                Err(RequestError::Failed(failure)) => Err(failure),
+                Err(RequestError::Unreachable(error)) => {
+                    unreachable.borrow_mut().insert(node.clone(), error.to_string());
+                    continue;
+                }
+            };
+            if let Some(end) = query.answered(&reply) {
+                return end.map_err(|why| why.to_string());
+            }
+        }
+    }
+}

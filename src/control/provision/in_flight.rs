@@ -1,0 +1,74 @@
+//! The requests of a provisioner that have no answer yet, at most one for each topic.
+
+use std::collections::BTreeMap;
+
+use super::topic::{Step, Topic};
+use crate::config::TopicPlan;
+use crate::time::Millis;
+
+/// The most topics with a request in flight.
+const MAX_REQUESTS: usize = 64;
+/// The most partitions that the creations in flight may have in all. A server creates them one
+/// after another, and a new copy's mark waits behind them, although it has to follow at once.
+const MAX_CREATED_PARTITIONS: u32 = 64;
+/// A topic counts as at least this many partitions, because its creation has a cost of its own.
+const MIN_PARTITIONS: u32 = 4;
+
+#[derive(Default)]
+pub(super) struct InFlight(BTreeMap<TopicPlan, TopicRequest>);
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct TopicRequest {
+    /// The request is the roster query, not the topic's step.
+    pub is_roster: bool,
+    /// It is the lookup that fixes where the topic's copy starts.
+    pub is_first_sight: bool,
+    /// The time under which the topic stood among the due ones.
+    pub due_at: Option<Millis>,
+    /// Its share of [`MAX_CREATED_PARTITIONS`].
+    pub partitions: u32,
+}
+
+impl InFlight {
+    pub fn has(&self, topic: &TopicPlan) -> bool {
+        self.0.contains_key(topic)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.0.len() >= MAX_REQUESTS
+    }
+
+    pub fn has_first_sights(&self) -> bool {
+        self.0.values().any(|request| request.is_first_sight)
+    }
+
+    /// The topic of a host that makes one request at a time.
+    pub fn only_topic(&self) -> Option<&TopicPlan> {
+        self.0.keys().next()
+    }
+
+    /// The share of [`MAX_CREATED_PARTITIONS`] that the topic's step takes, if that much is free.
+    pub fn room_for(&self, topic: &Topic) -> Option<u32> {
+        let wanted = match topic.step {
+            Step::CreateTopic | Step::CreateUpstreamTopic => {
+                let count = topic.upstream.as_ref().map_or(1, |info| info.partitions_count);
+                count.clamp(MIN_PARTITIONS, MAX_CREATED_PARTITIONS)
+            }
+            // Behind other changes, it could take effect later than the settle time after a lost
+            // connection, and so be done twice.
+            Step::Grow { .. } => MAX_CREATED_PARTITIONS,
+            _ => return Some(0),
+        };
+        let used: u32 = self.0.values().map(|request| request.partitions).sum();
+        (used + wanted <= MAX_CREATED_PARTITIONS).then_some(wanted)
+    }
+
+    pub fn insert(&mut self, topic: &TopicPlan, request: TopicRequest) {
+        let earlier = self.0.insert(topic.clone(), request);
+        assert!(earlier.is_none(), "a topic has one request at a time");
+    }
+
+    pub fn remove(&mut self, topic: &TopicPlan) -> Option<TopicRequest> {
+        self.0.remove(topic)
+    }
+}

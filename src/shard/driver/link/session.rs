@@ -1,0 +1,211 @@
+//! One connection of a link, from its dial to its end. A task of its own hands each reply to the
+//! caller that waits for it, so a caller may give up at any time without disturbing the others.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+
+use crate::config::ClusterPlan;
+use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, ServerError};
+use crate::shard::client::Memory;
+use crate::shard::driver::conn::{Conn, Dial};
+use crate::shard::driver::queue::EventQueue;
+use crate::shard::driver::resolve::Resolver;
+use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
+
+const LOST: RequestError = RequestError::Failed(Failure::Lost);
+
+pub(super) struct Session {
+    conn: Conn,
+    request_timeout: Duration,
+    phase: watch::Sender<SessionPhase>,
+    /// The link has accepted the peer, and nothing has begun to end the connection.
+    is_usable: Cell<bool>,
+    had_oversize_reply: Cell<bool>,
+    last_ticket: Cell<u64>,
+    in_flight: RefCell<BTreeMap<Ticket, InFlight>>,
+}
+
+#[derive(Clone)]
+enum SessionPhase {
+    Dialling,
+    Up(Place),
+    Down(ConnError),
+}
+
+struct InFlight {
+    caller: oneshot::Sender<Result<Delivered, Failure>>,
+    /// The request keeps its place in the link's window even if its caller has given up.
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+struct Delivered {
+    answer: Answer,
+    /// The body of the reply to a query.
+    body: Option<Bytes>,
+}
+
+impl Session {
+    /// Begins to dial `node`, or else the configured addresses.
+    pub fn open(
+        cluster: Arc<ClusterPlan>,
+        node: Option<Arc<str>>,
+        resolver: Rc<Resolver>,
+        memory: Memory,
+    ) -> Rc<Session> {
+        let events = Rc::<EventQueue>::default();
+        let request_timeout = cluster.request_timeout;
+        let dial = Dial { conn: ConnId(0), cluster, node, events: events.clone(), resolver };
+        let session = Rc::new(Session {
+            conn: Conn::reopen(dial, memory),
+            request_timeout,
+            phase: watch::Sender::new(SessionPhase::Dialling),
+            is_usable: Cell::new(false),
+            had_oversize_reply: Cell::new(false),
+            last_ticket: Cell::new(0),
+            in_flight: RefCell::default(),
+        });
+        monoio::spawn(session.clone().deliver(events));
+        session
+    }
+
+    /// Waits for the end of the dial.
+    pub async fn logged_in(&self) -> Result<Place, ConnError> {
+        self.wait_for(|phase| match phase {
+            SessionPhase::Dialling => None,
+            SessionPhase::Up(place) => Some(Ok(place.clone())),
+            SessionPhase::Down(cause) => Some(Err(cause.clone())),
+        })
+        .await
+    }
+
+    /// Lets the link's callers use the connection.
+    pub fn admit(&self) {
+        self.is_usable.set(!self.is_down());
+    }
+
+    pub fn is_usable(&self) -> bool {
+        self.is_usable.get()
+    }
+
+    /// Whether a reply above its limit has ended the connection.
+    pub fn had_oversize_reply(&self) -> bool {
+        self.had_oversize_reply.get()
+    }
+
+    pub fn round_trip(&self) -> Duration {
+        self.conn.take_counters().round_trip
+    }
+
+    pub async fn call(
+        &self,
+        call: Call,
+        limit: u32,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Answer, RequestError> {
+        let send = |ticket| self.conn.call(ticket, call, limit, self.request_timeout);
+        Ok(self.exchange(permit, send).await?.answer)
+    }
+
+    pub async fn query(
+        &self,
+        query: &Query,
+        limit: u32,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Bytes, RequestError> {
+        let send = |ticket| self.conn.query(ticket, query, limit, self.request_timeout);
+        self.exchange(permit, send).await?.body.ok_or(LOST)
+    }
+
+    /// Closes the connection unless it has ended, and returns the cause of its end.
+    pub async fn end(&self) -> ConnError {
+        self.close();
+        self.wait_for(|phase| match phase {
+            SessionPhase::Down(cause) => Some(cause.clone()),
+            _ => None,
+        })
+        .await
+    }
+
+    fn close(&self) {
+        self.is_usable.set(false);
+        self.conn.close();
+    }
+
+    fn is_down(&self) -> bool {
+        matches!(*self.phase.borrow(), SessionPhase::Down(_))
+    }
+
+    async fn wait_for<T>(&self, outcome: impl Fn(&SessionPhase) -> Option<T>) -> T {
+        let mut phases = self.phase.subscribe();
+        loop {
+            if let Some(outcome) = outcome(&phases.borrow_and_update()) {
+                return outcome;
+            }
+            phases.changed().await.expect("the session owns the sender");
+        }
+    }
+
+    async fn exchange(
+        &self,
+        permit: Option<OwnedSemaphorePermit>,
+        send: impl FnOnce(Ticket),
+    ) -> Result<Delivered, RequestError> {
+        if self.is_down() {
+            return Err(LOST);
+        }
+        self.last_ticket.set(self.last_ticket.get() + 1);
+        let ticket = Ticket(self.last_ticket.get());
+        let (caller, reply) = oneshot::channel();
+        self.in_flight.borrow_mut().insert(ticket, InFlight { caller, _permit: permit });
+        send(ticket);
+        reply.await.map_err(|_| LOST)?.map_err(RequestError::Failed)
+    }
+
+    /// Runs until the connection has ended.
+    async fn deliver(self: Rc<Session>, events: Rc<EventQueue>) {
+        loop {
+            match events.next().await {
+                Event::ConnUp { place, .. } => {
+                    drop(self.phase.send_replace(SessionPhase::Up(place)))
+                }
+                Event::Replied { ticket, result } => self.handle_reply(ticket, result),
+                Event::ConnDown { cause, .. } => {
+                    self.is_usable.set(false);
+                    self.in_flight.borrow_mut().clear();
+                    self.phase.send_replace(SessionPhase::Down(cause));
+                    return;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn handle_reply(&self, ticket: Ticket, result: Result<Reply, Failure>) {
+        match &result {
+            Err(Failure::TooLarge { .. }) => {
+                self.had_oversize_reply.set(true);
+                self.is_usable.set(false);
+            }
+            Err(Failure::Lost) => self.is_usable.set(false),
+            Err(Failure::Refused(code)) if ServerError { code: *code }.is_unauthenticated() => {
+                self.close();
+            }
+            _ => {}
+        }
+        let body = self.conn.take_query_reply(ticket);
+        let delivered =
+            result.map(|reply| Delivered { answer: self.conn.take_answer(ticket, reply), body });
+        if let Some(request) = self.in_flight.borrow_mut().remove(&ticket) {
+            // The caller may have given up.
+            let _ = request.caller.send(delivered);
+        }
+    }
+}
