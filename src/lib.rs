@@ -41,7 +41,6 @@ mod demo;
 pub mod fanout;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-#[allow(dead_code, unused_imports, reason = "no connection packs its bytes yet")]
 mod gateway;
 mod http_client;
 pub mod iggy_wire;

@@ -82,15 +82,20 @@ impl Exposition {
 
     /// Renders the metrics as text.
     pub fn render(self, format: TextFormat) -> Result<String, fmt::Error> {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(self));
-        let mut body = String::new();
-        match format {
-            TextFormat::Prometheus => prometheus_text::encode(&mut body, &registry)?,
-            TextFormat::OpenMetrics => text::encode(&mut body, &registry)?,
-        }
-        Ok(body)
+        render(self, format)
     }
+}
+
+/// Renders the metrics of `collector` as text.
+pub(super) fn render(collector: impl Collector, format: TextFormat) -> Result<String, fmt::Error> {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(collector));
+    let mut body = String::new();
+    match format {
+        TextFormat::Prometheus => prometheus_text::encode(&mut body, &registry)?,
+        TextFormat::OpenMetrics => text::encode(&mut body, &registry)?,
+    }
+    Ok(body)
 }
 
 impl Collector for Exposition {
@@ -233,23 +238,7 @@ impl Exposition {
         build.encode(metric)?;
         let started = self.view.info.started_at as f64 / 1e6;
         out.plain_gauge("process_start_time_seconds", "Start, since the Unix epoch", started)?;
-        let process = &self.process;
-        if let Some(bytes) = process.resident_bytes {
-            out.plain_gauge("process_resident_memory_bytes", "Resident memory", bytes)?;
-        }
-        if let Some(fds) = process.open_fds {
-            out.plain_gauge("process_open_fds", "Open file descriptors", fds)?;
-        }
-        if let Some(fds) = process.max_fds {
-            out.plain_gauge("process_max_fds", "Limit on file descriptors", fds)?;
-        }
-        if let Some(seconds) = process.cpu_seconds {
-            let kind = MetricType::Counter;
-            let help = "User and system time";
-            let metric = out.encoder.encode_descriptor("process_cpu_seconds", help, None, kind)?;
-            ConstCounter::new(seconds).encode(metric)?;
-        }
-        Ok(())
+        encode_usage(&self.process, out)
     }
 }
 
@@ -269,9 +258,25 @@ fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> 
     counts.into_iter().map(|(reason, n)| ([("source", key), ("reason", reason)], n)).collect()
 }
 
+pub(super) fn encode_usage(process: &ProcessUsage, out: &mut Out<'_>) -> fmt::Result {
+    if let Some(bytes) = process.resident_bytes {
+        out.plain_gauge("process_resident_memory_bytes", "Resident memory", bytes)?;
+    }
+    if let Some(fds) = process.open_fds {
+        out.plain_gauge("process_open_fds", "Open file descriptors", fds)?;
+    }
+    if let Some(fds) = process.max_fds {
+        out.plain_gauge("process_max_fds", "Limit on file descriptors", fds)?;
+    }
+    if let Some(seconds) = process.cpu_seconds {
+        out.plain_counter("process_cpu_seconds", "User and system time", seconds)?;
+    }
+    Ok(())
+}
+
 /// Writes whole metric families.
 pub(super) struct Out<'a> {
-    encoder: DescriptorEncoder<'a>,
+    pub encoder: DescriptorEncoder<'a>,
 }
 
 impl Out<'_> {
@@ -312,6 +317,11 @@ impl Out<'_> {
             metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
         }
         Ok(())
+    }
+
+    pub(super) fn plain_counter(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
+        let metric = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        ConstCounter::new(value).encode(metric)
     }
 
     pub(super) fn plain_gauge(

@@ -18,6 +18,7 @@ mod bottleneck;
 mod connectors;
 mod console;
 mod derive;
+pub(crate) mod gateway;
 mod group;
 mod lag;
 mod ledger;
@@ -35,7 +36,7 @@ mod runtime;
 mod server;
 pub(crate) mod snapshot_request;
 mod snapshots;
-mod tls;
+pub(crate) mod tls;
 
 pub use crate::compat::paths::admin::*;
 pub(crate) use board::Daemon;

@@ -119,11 +119,24 @@ pub(crate) fn start_with(
         io::Error::other(format!("the admin interface cannot serve TLS: {why}; correct admin.tls"))
     })?;
     let bound = Bound::bind(&plan.listen).map_err(explain)?;
-    let address = bound.address()?;
-    let is_exposed = !address.is_local();
+    let is_exposed = !bound.address()?.is_local();
     let runtime = board.overview().info.runtime.clone();
     let shared =
         Shared { board, orders, source_commands, token: plan.token.clone(), is_exposed, runtime };
+    serve(bound, certificate, router(shared))
+}
+
+/// Serves other routes than a daemon's, in plain HTTP and within the same limits.
+pub(super) fn start_routes(listen: &Listen, routes: Router) -> io::Result<AdminServer> {
+    serve(Bound::bind(listen)?, None, routes)
+}
+
+fn serve(
+    bound: Bound,
+    certificate: Option<Certificate>,
+    routes: Router,
+) -> io::Result<AdminServer> {
+    let address = bound.address()?;
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
     let listener = {
@@ -133,7 +146,7 @@ pub(crate) fn start_with(
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = move || {
         runtime.block_on(async move {
-            tokio::spawn(accept_all(listener, certificate, router(shared)));
+            tokio::spawn(accept_all(listener, certificate, routes));
             // Ends when the sender is dropped; the runtime then drops every connection.
             let _ = stopped.await;
         });

@@ -1,4 +1,4 @@
-//! The certificate of the admin interface, which follows its files.
+//! The certificate of the admin interface or of a gateway, which follows its files.
 //!
 //! A reload cannot renew it, because the command that asks for the reload already expects the new
 //! certificate.
@@ -13,7 +13,7 @@ use crate::workers::http::tls::load;
 /// The inode, size and change time of both files. `None`: the file is absent.
 type Versions = [Option<(u64, u64, i64, i64)>; 2];
 
-pub(super) struct Certificate {
+pub(crate) struct Certificate {
     files: TlsFiles,
     versions: Versions,
     acceptor: TlsAcceptor,
@@ -32,7 +32,7 @@ impl Certificate {
             match load(&self.files) {
                 Ok(acceptor) => self.acceptor = acceptor,
                 Err(why) => {
-                    tracing::warn!(why, "the admin interface keeps its earlier certificate")
+                    tracing::warn!(why, "the listener keeps its earlier certificate")
                 }
             }
         }

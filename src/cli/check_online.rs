@@ -11,6 +11,7 @@ mod alias;
 mod brief;
 mod database;
 mod files;
+mod gateway;
 mod iggy_routed;
 mod judge;
 mod mqtt;
@@ -88,6 +89,8 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         }
     };
     let mut findings = judge::clusters(&survey);
+    let reached = survey.clusters().filter(|(_, answers)| answers.is_reached());
+    findings.extend(reached.flat_map(|(key, of)| gateway::findings(plan, key, of.round_trip)));
     for ((listed, selected), mut saved) in plan.mirrors.iter().zip(&selected).zip(mirrors) {
         // An unreachable cluster is reported once.
         let is_reached =

@@ -4,8 +4,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::state::rebuild::failback;
 use super::{
-    Exit, check, config_command, cutover, dead_letters, iggy_connectors, log, loopback, manual,
-    plan, plugin, remote, report, route, run, state, verify,
+    Exit, check, config_command, cutover, dead_letters, gateway, iggy_connectors, log, loopback,
+    manual, plan, plugin, remote, report, route, run, state, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -44,6 +44,8 @@ enum Command {
     Demo(demo::DemoOptions),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
     Failback(failback::FailbackArgs),
+    /// Run beside a far cluster, and compress the traffic between it and the daemons
+    Gateway(gateway::GatewayArgs),
     /// Run an in-memory stand-in for Iggy, and print the messages that arrive
     Loopback(loopback::BrokerArgs),
     /// Print the manual page, or write one page for each subcommand
@@ -83,8 +85,9 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     let (level, matches) = (log_level.as_deref(), innermost(matches));
     let json = matches!(matches.try_get_one("json"), Ok(Some(true)));
     // The daemon logs as its configuration says, and a plug-in's host first detaches.
+    let usual_level = if matches!(command, Command::Gateway(_)) { "info" } else { "warn" };
     if !matches!(command, Command::Run(_) | Command::PluginHost(_))
-        && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or("warn"))
+        && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or(usual_level))
     {
         return Ok(report::fail(json, Exit::Usage, &error));
     }
@@ -97,6 +100,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         Command::DeadLetters(command) => command.run(),
         Command::Demo(options) => options.run(),
         Command::Failback(args) => failback::run(&args),
+        Command::Gateway(args) => args.run(),
         Command::Loopback(args) => args.run(),
         Command::Man(args) => manual::man(&args, command_line()),
         Command::Plan(args) => plan::run(&args),

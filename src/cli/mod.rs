@@ -21,6 +21,7 @@ mod cutover;
 pub(crate) mod dead_letters;
 mod default_config;
 mod exit;
+mod gateway;
 mod iggy_connectors;
 mod last_seen;
 mod local_source;

@@ -31,6 +31,16 @@ pub(super) struct Notifier {
     has_warned: bool,
 }
 
+/// The state of the process, as the manager should know it.
+pub(super) struct Health {
+    /// The line in `systemctl status`.
+    pub status: String,
+    pub is_ready: bool,
+    /// No shard is stuck.
+    pub is_live: bool,
+    pub is_stopping: bool,
+}
+
 /// What the manager has been told.
 #[derive(Clone, Default)]
 struct Sent {
@@ -58,14 +68,21 @@ impl Notifier {
         Ok(Notifier { socket, manager, ping_interval, sent: Sent::default(), has_warned: false })
     }
 
-    /// Sends what has changed, and a ping if one is due. The daemon is ready once every shard has
-    /// reported, whether or not any server is reachable.
+    /// Reports a daemon. It is ready once every shard has reported, whether or not any server is
+    /// reachable.
     pub fn update(&mut self, view: &Overview, now: Now, is_stopping: bool) {
         let stuck = view.shards.iter().find(|it| !it.is_live(now.mono)).map(|it| it.number);
         let status = status_line(view, stuck);
+        let is_ready = view.shards.iter().all(|shard| shard.latest.is_some());
+        self.report(Health { status, is_ready, is_live: stuck.is_none(), is_stopping }, now.mono);
+    }
+
+    /// Sends what has changed, and a ping if one is due.
+    pub fn report(&mut self, health: Health, now: Millis) {
+        let Health { status, is_ready, is_live, is_stopping } = health;
         let mut next = self.sent.clone();
         let mut states = Vec::new();
-        if !next.ready && !is_stopping && view.shards.iter().all(|it| it.latest.is_some()) {
+        if !next.ready && !is_stopping && is_ready {
             next.ready = true;
             states.push(NotifyState::Ready);
         }
@@ -77,9 +94,9 @@ impl Notifier {
             next.status.clone_from(&status);
             states.push(NotifyState::Status(&status));
         }
-        let is_due = |interval| next.pinged_at.is_none_or(|at| now.mono.since(at) >= interval);
-        if stuck.is_none() && self.ping_interval.is_some_and(is_due) {
-            next.pinged_at = Some(now.mono);
+        let is_due = |interval| next.pinged_at.is_none_or(|at| now.since(at) >= interval);
+        if is_live && self.ping_interval.is_some_and(is_due) {
+            next.pinged_at = Some(now);
             states.push(NotifyState::Watchdog);
         }
         if states.is_empty() {

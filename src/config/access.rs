@@ -1,6 +1,6 @@
-//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, congestion control, and where
-//! the credentials come from. References are kept as written, so that the driver can read their
-//! files again.
+//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, gateways, congestion control,
+//! and where the credentials come from. References are kept as written, so that the driver can read
+//! their files again.
 
 use std::path::PathBuf;
 
@@ -21,6 +21,8 @@ pub(crate) struct AccessPlan {
     /// `None` unless a part of the credentials is in a file.
     pub login: Option<LoginPlan>,
     pub congestion_control: CongestionControl,
+    /// `host:port` of each gateway, in the order in which they are tried.
+    pub gateways: Vec<String>,
 }
 
 /// `congestion_control`.
@@ -245,6 +247,6 @@ fn read_domain(table: &Section<'_>) -> Option<String> {
 }
 
 /// Whether a certificate can be for this name.
-pub(super) fn is_domain(name: &str) -> bool {
+pub(crate) fn is_domain(name: &str) -> bool {
     ServerName::try_from(name).is_ok()
 }

@@ -150,6 +150,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
     let settle = section.interval("settle");
     let allow_untested_server = section.boolean_or("allow_untested_server", false);
     let congestion_control = access::read_congestion_control(section);
+    let gateways = read_gateways(section);
     let addresses = addresses?;
     let settle = Settle {
         configured: settle.unwrap_or(usual_settle(addresses.len())),
@@ -171,7 +172,7 @@ fn read_cluster(key: &str, section: &Section<'_>) -> Option<(ClusterPlan, Access
         allow_untested_server,
     };
     let login = LoginPlan::of(section, &plan, wishes);
-    named.then_some((plan, AccessPlan { tls, login, congestion_control }))
+    named.then_some((plan, AccessPlan { tls, login, congestion_control, gateways }))
 }
 
 fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<ConnectionString> {
@@ -238,6 +239,34 @@ fn read_addresses(section: &Section<'_>) -> Option<Vec<String>> {
     }
 }
 
+/// The most gateways of one cluster.
+const MOST_GATEWAYS: usize = 16;
+
+fn read_gateways(section: &Section<'_>) -> Vec<String> {
+    const KEY: &str = "gateway";
+    const EXAMPLE: &str = "write gateway = \"10.0.0.9:8091\", or a list of such addresses";
+    let texts = if section.is_text(KEY) {
+        Vec::from_iter(section.text(KEY))
+    } else {
+        let Some(texts) = section.texts(KEY, EXAMPLE) else { return Vec::new() };
+        if texts.is_empty() || texts.len() > MOST_GATEWAYS {
+            let seen = format!("{} usable addresses", texts.len());
+            let advice = "list the gateways, or remove the key to connect to the nodes directly";
+            section.fail(KEY, words(seen, format!("1 to {MOST_GATEWAYS} addresses"), advice));
+        }
+        texts.into_iter().map(|(_, text)| text).collect()
+    };
+    for text in &texts {
+        // Iggy's port would be the wrong default.
+        let is_valid = check_address(section, KEY, &text.value, &text.shown);
+        if is_valid && with_default_port(&text.value) != text.value {
+            let seen = format!("{:?} has no port", short(&text.shown));
+            section.fail(KEY, words(seen, "the host and port of the gateway's --listen", EXAMPLE));
+        }
+    }
+    texts.into_iter().map(|text| text.value).collect()
+}
+
 fn check_address(section: &Section<'_>, key: &str, address: &str, shown: &str) -> bool {
     // An address with an '@' may contain a password and is not shown.
     let (seen, advice) = if address.contains('@') {
@@ -255,7 +284,7 @@ fn check_address(section: &Section<'_>, key: &str, address: &str, shown: &str) -
     false
 }
 
-pub(super) fn address_problem(address: &str) -> Option<&'static str> {
+pub(crate) fn address_problem(address: &str) -> Option<&'static str> {
     let address = with_default_port(address);
     let Some((host, port)) = address.rsplit_once(':') else {
         return Some("has no host");
@@ -319,6 +348,7 @@ fn read_credentials(section: &Section<'_>) -> Option<Credentials> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{Config, SystemSecrets};
 
     #[test]
     fn spellings_of_one_address_are_equal() {
@@ -337,6 +367,33 @@ mod tests {
         }
         for (left, right) in [("a:1", "a:2"), ("a", "a:1"), ("127.0.0.1:1", "127.0.0.2:1")] {
             assert_ne!(canonical_address(left), canonical_address(right));
+        }
+    }
+
+    #[test]
+    fn a_gateway_is_one_address_or_a_list_and_needs_its_port() {
+        let read = |value: &str| {
+            let text = format!(
+                "[daemon]\nstate_dir = '/s'\n[clusters.c]\naddress = 'n'\ntoken = 't'\n\
+                 gateway = {value}\n[sources.x]\nkind = 'random'\nto = 'c'\nstream = 's'\n\
+                 topic = 't'\n"
+            );
+            let config = Config::parse(&text, "t.toml", &SystemSecrets);
+            config.map(|config| config.access["c"].gateways.clone()).map_err(|all| all.to_string())
+        };
+        assert_eq!(read("'g:1'").unwrap(), ["g:1"]);
+        assert_eq!(read("['h:2', '[::1]:1']").unwrap(), ["h:2", "[::1]:1"]);
+        let too_many = format!("{:?}", ["g:1"; MOST_GATEWAYS + 1]);
+        for (value, seen) in [
+            ("'g'", "has no port"),
+            ("['g:1', 'tcp://g:1']", "leave out the scheme"),
+            ("''", "\"\""),
+            ("[]", "0 usable addresses"),
+            (&too_many, "17 usable addresses"),
+            ("8091", "write gateway ="),
+        ] {
+            let errors = read(value).unwrap_err();
+            assert!(errors.contains("gateway") && errors.contains(seen), "{value}: {errors}");
         }
     }
 

@@ -1,9 +1,12 @@
-//! The blocks that a gateway and a daemon receive from each other, and the streams that they pack.
+//! What a gateway and a daemon receive from each other, and the streams that they pack.
+
+use std::time::Duration;
 
 use fastrand::Rng;
 
 use crate::gateway::codec::samples::{pack_all, unpack_all, varied_stream};
 use crate::gateway::codec::{BlockHeader, Direction, Effort, MAX_BLOCK_LEN, Unpacker};
+use crate::gateway::handshake::{Answer, Hello, PREFIX_LEN, Prefix, Refusal};
 
 /// Unpacks `data` as blocks. It also packs `data` as a stream, and expects every byte back.
 pub(super) fn blocks(data: &[u8]) -> bool {
@@ -36,4 +39,34 @@ pub(super) fn blocks_seeds() -> Vec<Vec<u8>> {
         seeds.push(columns);
     }
     seeds
+}
+
+/// Reads `data` as a hello and as an answer. What is accepted survives being written again, and has
+/// no text that could act on a terminal.
+pub(super) fn handshake(data: &[u8]) -> bool {
+    fn split(message: &[u8]) -> Option<(Prefix, &[u8])> {
+        let prefix = Prefix::parse(message.get(..PREFIX_LEN)?).ok()?;
+        Some((prefix, message[PREFIX_LEN..].get(..prefix.body_len)?))
+    }
+    let read_hello = |bytes: &[u8]| split(bytes).and_then(|(of, body)| Hello::parse(of, body).ok());
+    let read_answer =
+        |bytes: &[u8]| split(bytes).and_then(|(of, body)| Answer::parse(of, body).ok());
+    let (hello, answer) = (read_hello(data), read_answer(data));
+    if let Some(hello) = &hello {
+        assert!(!hello.node.contains(char::is_control));
+        assert_eq!(read_hello(&hello.encode()).as_ref(), Some(hello));
+    }
+    if let Some(answer) = &answer {
+        assert!(!matches!(answer, Answer::Refused(_, why) if why.contains(char::is_control)));
+        assert!(read_answer(&answer.encode()).is_some());
+    }
+    hello.is_some() || answer.is_some()
+}
+
+pub(super) fn handshake_seeds() -> Vec<Vec<u8>> {
+    vec![
+        Hello { node: "east.example:8090".into(), dial_timeout: Duration::from_secs(3) }.encode(),
+        Answer::Connected(([10, 0, 0, 1], 8090).into()).encode(),
+        Answer::Refused(Refusal::Busy, "raise --max-connections".into()).encode(),
+    ]
 }

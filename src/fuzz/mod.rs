@@ -16,7 +16,7 @@ use crate::config::{Config, RoutedPlan, SystemSecrets};
 pub type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
 
 /// Every target.
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     ("plugin_replies", sources::plugin, sources::plugin_seeds),
     ("poller_replies", sources::poller, sources::poller_seeds),
     ("etcd_records", stored::etcd, stored::etcd_seeds),
@@ -25,6 +25,7 @@ pub const TARGETS: [Target; 8] = [
     ("dead_letters", stored::letters, stored::letters_seeds),
     ("webhooks", payloads::webhook, payloads::webhook_seeds),
     ("gateway_blocks", gateway::blocks, gateway::blocks_seeds),
+    ("gateway_handshake", gateway::handshake, gateway::handshake_seeds),
 ];
 
 /// Gives `data` to the target with this name.

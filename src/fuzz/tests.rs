@@ -75,3 +75,8 @@ fn webhooks() {
 fn gateway_blocks() {
     fuzz("gateway_blocks");
 }
+
+#[test]
+fn gateway_handshake() {
+    fuzz("gateway_handshake");
+}

@@ -8,3 +8,7 @@
 //! ends are in `shard::driver`.
 
 pub(crate) mod codec;
+pub(crate) mod counters;
+pub(crate) mod gate;
+pub(crate) mod governor;
+pub(crate) mod handshake;

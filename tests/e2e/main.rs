@@ -15,6 +15,7 @@ mod etcd;
 mod exactly_once;
 mod fault;
 mod file;
+mod gateway;
 mod grants;
 mod guides;
 mod harness;

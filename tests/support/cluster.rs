@@ -17,7 +17,7 @@ use tidegate::iggy_wire::{
 use tidegate::loopback::{Control, Message, Server, ServerOptions, ServerVersion, StoredMessage};
 
 use super::client::{Client, PATIENCE};
-use super::{Seen, eventually, skipped, when};
+use super::{Gateway, Seen, eventually, skipped, when};
 
 const DELETE_STREAM: u8 = 130;
 const DELETE_TOPIC: u8 = 134;
@@ -166,6 +166,9 @@ impl Loopbacks {
         nodes[0].set_server_version(versions.down);
         let down = Loopback { control: nodes[0].clone(), _servers: servers };
         let up = Loopback::start(versions.up);
+        if count > 1 {
+            Gateway::advertise(nodes.iter().chain([&up.control]).map(Control::address));
+        }
         let (up_control, down_control) = (up.control.clone(), down.control.clone());
         let pair = Pair { up: Arc::new(up), down: Arc::new(down) };
         Some(Loopbacks { pair, up: up_control, down: down_control, nodes })

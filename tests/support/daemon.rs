@@ -1,11 +1,13 @@
 //! The real binary as a child process: its directory, its configuration, its status.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -14,7 +16,7 @@ use tidegate::batch::TopicName;
 use tidegate::cli::demo::process::{Ended, Process, Signal};
 
 use super::cluster::Pair;
-use super::{Port, eventually, soak};
+use super::{Gateway, Port, eventually, soak};
 
 /// The binary. The package in `.sdk/` links its own under another name.
 pub(super) const PROGRAM: &str =
@@ -34,6 +36,8 @@ pub struct Home {
     dir: TempDir,
     state: PathBuf,
     admin: Port,
+    /// By the addresses of their cluster.
+    gateways: Mutex<BTreeMap<String, Gateway>>,
 }
 
 /// A configuration file under construction: one source `mirror` from `up` to `down`.
@@ -58,7 +62,7 @@ impl Home {
         let dir = tempfile::Builder::new().prefix("tidegate-test-").tempdir().expect("a directory");
         let state = dir.path().join("state");
         std::fs::create_dir(&state).expect("a state directory");
-        Home { dir, state, admin: Port::hold() }
+        Home { dir, state, admin: Port::hold(), gateways: Mutex::default() }
     }
 
     /// The same with state files somewhere else.
@@ -84,6 +88,16 @@ impl Home {
     /// Where a daemon of this directory has its admin interface.
     pub fn admin(&self) -> SocketAddr {
         self.admin.address()
+    }
+
+    /// The line of a cluster's table that leads through a gateway, which is started once.
+    fn gateway_key(&self, addresses: &str) -> String {
+        let mut gateways = self.gateways.lock().expect("no panic");
+        let start = || Gateway::for_cluster(addresses);
+        format!(
+            "gateway = {:?}\n",
+            gateways.entry(addresses.into()).or_insert_with(start).address()
+        )
     }
 
     /// Runs another subcommand to its end: exit code, standard output, standard error.
@@ -204,6 +218,11 @@ impl Config {
     pub fn text(&self, home: &Home) -> String {
         let keys = |table: usize| self.keys_of(table);
         let cluster = |name: &str, address: &str, table: usize| {
+            let has_own_way = self.keys[table]
+                .iter()
+                .any(|(key, _)| ["gateway", "tls"].iter().any(|way| key.starts_with(way)));
+            let is_behind = Gateway::is_wanted() && !has_own_way;
+            let gateway = if is_behind { home.gateway_key(address) } else { String::new() };
             let several: Vec<&str> = address.split(',').collect();
             let address = match several[..] {
                 [one] => format!("address = {one:?}"),
@@ -211,7 +230,7 @@ impl Config {
             };
             format!(
                 "[clusters.{name}]\n{address}\nusername = \"iggy\"\n\
-                 password = \"iggy\"\n{}\n",
+                 password = \"iggy\"\n{gateway}{}\n",
                 keys(table)
             )
         };
@@ -417,17 +436,27 @@ impl Daemon {
         headers: &str,
         body: &str,
     ) -> io::Result<(u16, String)> {
-        let mut socket = TcpStream::connect_timeout(&self.admin, ANSWER_LIMIT)?;
-        socket.set_read_timeout(Some(ANSWER_LIMIT))?;
-        let host = self.admin;
-        write!(socket, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{headers}")?;
-        write!(socket, "Connection: close\r\n\r\n{body}")?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-        Ok((code.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
+        http(self.admin, method, path, headers, body)
     }
+}
+
+/// One request by hand: status code and body.
+pub(super) fn http(
+    host: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> io::Result<(u16, String)> {
+    let mut socket = TcpStream::connect_timeout(&host, ANSWER_LIMIT)?;
+    socket.set_read_timeout(Some(ANSWER_LIMIT))?;
+    write!(socket, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{headers}")?;
+    write!(socket, "Connection: close\r\n\r\n{body}")?;
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer)?;
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
+    Ok((code.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
 }
 
 impl Deref for Daemon {

@@ -5,7 +5,8 @@
 //! `TIDEGATE_TEST_IGGY_DOWN` (`host:port` each, user and password `iggy`) they are real servers;
 //! [`Switches`] then causes faults in a relay, and tests that need [`Loopbacks`] are skipped with a
 //! printed reason. `TIDEGATE_TEST_DIALECTS=0.10,0.9` sets the releases of the built-in upstream and
-//! destination; the default is 0.9 for both.
+//! destination; the default is 0.9 for both. `TIDEGATE_TEST_GATEWAY=1` puts a [`Gateway`] before
+//! each cluster of a [`Config`].
 #![allow(dead_code, unused_imports)] // each test binary uses its part
 #![allow(clippy::disallowed_methods)] // sockets, files, threads and the clock
 
@@ -17,6 +18,7 @@ mod cluster;
 mod daemon;
 pub mod etcd;
 pub mod fleet;
+mod gateway;
 mod groups;
 mod newer;
 pub mod pg_client;
@@ -46,6 +48,7 @@ pub use clock::Clock;
 pub use cluster::{Cluster, Loopbacks, Pair, Versions, over_the_wire, real_servers};
 pub use daemon::{ADMIN_TOKEN, Config, Daemon, Home};
 pub use etcd::Etcd;
+pub use gateway::Gateway;
 pub use groups::Groups;
 pub use pooler::Pooler;
 pub use port::Port;

@@ -16,6 +16,8 @@ use crate::shard::event::TlsFault;
 pub(super) struct Access {
     pub credentials: Credentials,
     pub tls: Option<Tls>,
+    /// Empty if the nodes are dialled directly.
+    pub gateways: Vec<String>,
     pub congestion_control: CongestionControl,
     pub can_enlarge_send_buffer: bool,
     /// The cluster is from a configuration that could turn TLS on.
@@ -50,6 +52,7 @@ impl Access {
         let is_configured = loaded.is_some();
         let congestion_control =
             loaded.as_ref().map(|it| it.plan.congestion_control.clone()).unwrap_or_default();
+        let gateways = loaded.as_ref().map(|read| read.plan.gateways.clone()).unwrap_or_default();
         let can_enlarge_send_buffer = loaded.as_ref().is_some_and(|it| it.can_enlarge_send_buffer);
         let (has_files, credentials, tls, version) = loaded
             .map(|it| (it.plan.has_files(), it.credentials, it.tls, it.version))
@@ -58,6 +61,7 @@ impl Access {
         Access {
             credentials,
             tls,
+            gateways,
             congestion_control,
             can_enlarge_send_buffer,
             is_configured,
@@ -122,6 +126,11 @@ impl Tls {
     /// failure.
     pub fn read(plan: &TlsPlan) -> Tls {
         Tls { trust: read_trust(plan), domain: plan.domain.clone() }
+    }
+
+    /// Why the authorities could not be read, if so.
+    pub fn error(&self) -> Option<&TlsError> {
+        self.trust.as_ref().err()
     }
 
     /// A session with the node at `host:port`.

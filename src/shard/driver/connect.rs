@@ -7,19 +7,26 @@
 //! read again ([`super::access`]). If they have changed, the address gets a second try at once, so
 //! a rotation that is complete on both sides causes no error. An address that gives
 //! no answer is probed ([`super::probe`]), for half of `connect_timeout` more at most.
+//!
+//! A cluster that has gateways is reached only through them. They are tried in order, each with a
+//! `connect_timeout` of its own. The gateway dials the node, and its failure counts as this dial's.
 
 use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use super::access::Access;
 use super::dial::{Attempt, ConnTask};
+use super::gateway::greet;
 use super::probe::Probe;
 use super::resolve::{HeldTurn, Resolver};
 use super::socket::{SocketOptions, Target};
-use super::stream::{HandshakeError, Stream};
+use super::stream::Stream;
 use super::tcp;
 use super::tls::TlsError;
+use super::transport::{HandshakeError, Transport};
 use crate::config::{ClusterPlan, Credentials};
+use crate::gateway::handshake::{Answer, Hello, Refusal};
 use crate::shard::client::pacer::End;
 use crate::shard::event::{ConnError, Place, TlsFault};
 
@@ -39,6 +46,36 @@ pub(super) struct Connector<'a> {
 
 /// A stream, where it leads, and what its login returned.
 pub(super) type Opened<T> = (Stream, Place, T);
+
+/// The way to one node.
+#[derive(Clone, Copy)]
+struct Route<'a> {
+    /// `host:port` of the node.
+    address: &'a str,
+    /// `host:port` of the gateway in between.
+    gateway: Option<&'a str>,
+    access: &'a Access,
+}
+
+impl Route<'_> {
+    /// `host:port` of what the socket connects to.
+    fn first_hop(&self) -> &str {
+        self.gateway.unwrap_or(self.address)
+    }
+
+    /// Adds the name of the gateway to a cause.
+    fn explain(&self, why: &str) -> String {
+        self.gateway.map_or_else(|| why.to_owned(), |gateway| format!("gateway {gateway}: {why}"))
+    }
+
+    fn unreachable(&self, why: &str) -> ConnError {
+        unreachable(self.address, self.explain(why))
+    }
+
+    fn tls_error(&self, why: &str) -> ConnError {
+        ConnError::tls(self.address, &self.explain(why))
+    }
+}
 
 /// Why a socket address gave no stream.
 struct Failed {
@@ -64,7 +101,7 @@ impl Connector<'_> {
         let mut access = self.access(address).await?;
         let mut is_first = true;
         loop {
-            let outcome = self.try_name(address, &access, &log_in).await;
+            let outcome = self.try_routes(address, &access, &log_in).await;
             let is_refused = access.has_files && outcome.as_ref().is_err_and(may_be_cured);
             if !(is_refused && std::mem::take(&mut is_first)) {
                 return outcome;
@@ -85,23 +122,54 @@ impl Connector<'_> {
         access.map_err(|why| unreachable(address, why))
     }
 
-    async fn try_name<T>(
+    /// If no gateway leads to the node, the error has the cause of each.
+    async fn try_routes<T>(
         &self,
         address: &str,
         access: &Access,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
     ) -> Result<Opened<T>, ConnError> {
+        let mut gateways = access.gateways.iter().map(String::as_str);
+        let (mut gateway, mut causes, mut refusal) = (gateways.next(), Vec::new(), None);
+        loop {
+            let error = match self.try_name(Route { address, gateway, access }, log_in).await {
+                Err(error) if gateway.is_some() && !self.task.is_ending() => error,
+                outcome => return outcome,
+            };
+            match error {
+                error if error.is_tls() => refusal = refusal.or(Some(error)),
+                ConnError::Dial { why, .. } => causes.push(why),
+                ConnError::Lost(why) => {
+                    causes.push(Route { address, gateway, access }.explain(&why));
+                }
+                // The node has answered, and would answer the same through another gateway.
+                error => return Err(error),
+            }
+            gateway = gateways.next();
+            if gateway.is_none() {
+                return Err(refusal.unwrap_or_else(|| unreachable(address, causes.join("; "))));
+            }
+        }
+    }
+
+    async fn try_name<T>(
+        &self,
+        route: Route<'_>,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+    ) -> Result<Opened<T>, ConnError> {
         let (limit, mut started) = (self.cluster.connect_timeout, Instant::now());
         let lookup = Attempt::new(self.task);
-        let found = lookup.resolve(self.resolver, address, limit).await.map_err(|why| {
-            let unresolved = ConnError::Resolve { address: address.into(), why };
-            lookup.timeout().map_or(unresolved, |why| unreachable(address, why))
+        let found = lookup.resolve(self.resolver, route.first_hop(), limit).await;
+        let found = found.map_err(|why| match (lookup.timeout(), route.gateway) {
+            (Some(timeout), _) => route.unreachable(&timeout),
+            (None, Some(_)) => route.unreachable(&format!("the name does not resolve: {why}")),
+            (None, None) => ConnError::Resolve { address: route.address.into(), why },
         })?;
-        let mut last = unreachable(address, "the name has no address".into());
+        let mut last = route.unreachable("the name has no address");
         let mut unanswered = None;
         for (index, to) in found.iter().enumerate() {
             let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
-            match self.try_in_turn((address, *to), access, log_in, (&mut started, left)).await {
+            match self.try_in_turn(route, *to, log_in, &mut started, left).await {
                 Ok(opened) => return Ok(opened),
                 Err(Failed { error, is_unanswered }) => {
                     keep_error(&mut last, error);
@@ -112,8 +180,10 @@ impl Connector<'_> {
                 return Err(last);
             }
         }
-        if let Some(to) = unanswered.filter(|_| access.is_configured)
-            && let Some(mismatch) = self.find_mismatch(address, to, access).await
+        // A gateway needs no probe, because it answers in either protocol.
+        if let Some(to) = unanswered.filter(|_| route.access.is_configured)
+            && route.gateway.is_none()
+            && let Some(mismatch) = self.find_mismatch(route, to).await
         {
             keep_error(&mut last, mismatch);
         }
@@ -124,18 +194,19 @@ impl Connector<'_> {
     /// The wait for the login's turn does not count, so it moves `started` forward.
     async fn try_in_turn<T>(
         &self,
-        (address, to): (&str, SocketAddr),
-        access: &Access,
+        route: Route<'_>,
+        to: SocketAddr,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
-        (started, left): (&mut Instant, u32),
+        started: &mut Instant,
+        left: u32,
     ) -> Result<Opened<T>, Failed> {
         let queued = Instant::now();
-        let turn = self.wait_for_turn(address, to, access).await;
+        let turn = self.wait_for_turn(route, to).await;
         *started += queued.elapsed();
         let turn = turn?;
         let attempt = Attempt::new(self.task);
         let share = self.cluster.connect_timeout.saturating_sub(started.elapsed()) / left;
-        let open = self.try_socket(&attempt, address, to, access, log_in);
+        let open = self.try_socket(&attempt, route, to, share, log_in);
         let outcome = attempt.within(share, open).await;
         if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
             let is_lost = matches!(outcome, Err(Failed { error: ConnError::Dial { .. }, .. }));
@@ -147,56 +218,69 @@ impl Connector<'_> {
 
     async fn wait_for_turn(
         &self,
-        address: &str,
+        route: Route<'_>,
         to: SocketAddr,
-        access: &Access,
     ) -> Result<Option<HeldTurn>, Failed> {
-        if !(self.needs_turn)(&access.credentials) {
+        if !(self.needs_turn)(&route.access.credentials) {
             return Ok(None);
         }
         self.task.run_here().await;
-        let turn = self.resolver.login_turn(to, || self.task.is_ending()).await;
+        // A silent node must not end the waits for other nodes behind its gateway, nor a silent
+        // gateway the waits for the same node through another.
+        let node = match route.gateway {
+            Some(_) => format!("{} through {to}", route.address),
+            None => to.to_string(),
+        };
+        let turn = self.resolver.login_turn(node, || self.task.is_ending()).await;
         // A plain port is silent towards a TLS handshake.
-        let is_unanswered = access.tls.is_some();
-        turn.map(Some).map_err(|why| Failed { error: unreachable(address, why), is_unanswered })
+        let is_unanswered = route.access.tls.is_some();
+        turn.map(Some).map_err(|why| Failed { error: route.unreachable(&why), is_unanswered })
     }
 
     async fn try_socket<T>(
         &self,
         attempt: &Attempt<'_, ConnError>,
-        address: &str,
+        route: Route<'_>,
         to: SocketAddr,
-        access: &Access,
+        limit: Duration,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
     ) -> Result<Opened<T>, Failed> {
-        let or_timeout = |error| attempt.timeout().map_or(error, |why| unreachable(address, why));
-        let session = access.tls.as_ref().map(|tls| tls.begin(address)).transpose();
-        let session = session.map_err(|error| self.refused(address, &error))?;
+        let access = route.access;
+        let or_timeout = |error| attempt.timeout().map_or(error, |why| route.unreachable(&why));
+        let session = access.tls.as_ref().map(|tls| tls.begin(route.first_hop())).transpose();
+        let session = session.map_err(|error| self.refused(route, &error))?;
         // With `SO_LINGER` 0 the kernel resets the connection when the process dies, and the server
         // drops the requests it has not read yet. Keepalive stays off: pings detect a dead peer.
         let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
         let socket = attempt.connect(&Target::Tcp(to), &options).await;
-        let socket = socket.map_err(|error| or_timeout(unreachable(address, error.to_string())))?;
+        let socket = socket.map_err(|error| or_timeout(route.unreachable(&error.to_string())))?;
+        let fd = socket.as_raw_fd();
         let mut stream = Stream::new(socket);
         let exchange = async {
-            if let Some(fd) = self.task.fd() {
-                tcp::select_congestion_control(fd, &access.congestion_control);
-                if access.can_enlarge_send_buffer {
-                    tcp::enlarge_send_buffer(fd);
-                }
+            tcp::select_congestion_control(fd, &access.congestion_control);
+            if access.can_enlarge_send_buffer {
+                tcp::enlarge_send_buffer(fd);
             }
             if let Some(session) = session {
-                let outcome = stream.shake_hands(session).await;
-                outcome.map_err(|error| self.no_handshake(address, error, attempt.timeout()))?;
+                let outcome = stream.transport().shake_hands(session).await;
+                outcome.map_err(|error| self.no_handshake(route, error, attempt.timeout()))?;
             }
-            log_in(&mut stream, &access.credentials).await.map_err(or_timeout).map_err(|error| {
+            let mut peer = to;
+            if route.gateway.is_some() {
+                let left = limit.saturating_sub(attempt.elapsed());
+                peer =
+                    self.ask_gateway(route, stream.transport(), left).await.map_err(or_timeout)?;
+                stream.begin_packing(fd);
+            }
+            let login = log_in(&mut stream, &access.credentials).await.map_err(or_timeout);
+            login.map(|login| (peer, login)).map_err(|error| {
                 let is_unanswered = access.tls.is_none() && matches!(error, ConnError::Lost(_));
                 Failed { error, is_unanswered }
             })
         };
         match exchange.await {
-            Ok(login) => {
-                let place = Place { address: address.into(), peer: to.to_string().as_str().into() };
+            Ok((peer, login)) => {
+                let place = Place { address: route.address.into(), peer: peer.to_string().into() };
                 Ok((stream, place, login))
             }
             Err(failed) => {
@@ -206,57 +290,76 @@ impl Connector<'_> {
         }
     }
 
+    /// Has the gateway dial the node, and returns the socket address that it has reached. A quorum
+    /// tells nodes apart by that address, so it must never be the gateway's.
+    async fn ask_gateway(
+        &self,
+        route: Route<'_>,
+        transport: &mut Transport,
+        time_left: Duration,
+    ) -> Result<SocketAddr, ConnError> {
+        // The rest of the time lets the report of a silent node arrive.
+        let hello = Hello { node: route.address.to_owned(), dial_timeout: time_left * 3 / 4 };
+        match greet(transport, &hello).await.map_err(|why| route.unreachable(&why))? {
+            Answer::Connected(peer) => Ok(peer),
+            Answer::Refused(Refusal::NeedsTls, _) => Err(self.tls_port(route)),
+            Answer::Refused(Refusal::NodeTls, why) => Err(route.tls_error(&why)),
+            Answer::Refused(_, why) => Err(route.unreachable(&why)),
+        }
+    }
+
     fn no_handshake(
         &self,
-        address: &str,
+        route: Route<'_>,
         error: HandshakeError,
         timeout: Option<String>,
     ) -> Failed {
         let is_unanswered = matches!(error, HandshakeError::Unanswered(_));
         let error = match error {
-            HandshakeError::Refused(error) => self.refused(address, &error),
-            HandshakeError::NotTls => self.plain_port(address),
+            HandshakeError::Refused(error) => self.refused(route, &error),
+            HandshakeError::NotTls => self.plain_port(route),
             HandshakeError::Unanswered(error) => {
                 let seen = timeout.unwrap_or_else(|| error.to_string());
-                unreachable(address, format!("no answer to the TLS handshake ({seen})"))
+                route.unreachable(&format!("no answer to the TLS handshake ({seen})"))
             }
             HandshakeError::Lost(error) => {
-                unreachable(address, timeout.unwrap_or_else(|| format!("TLS handshake: {error}")))
+                route.unreachable(&timeout.unwrap_or_else(|| format!("TLS handshake: {error}")))
             }
         };
         Failed { error, is_unanswered }
     }
 
     /// The error for a port that answers in the protocol that the cluster is not set to.
-    async fn find_mismatch(
-        &self,
-        address: &str,
-        to: SocketAddr,
-        access: &Access,
-    ) -> Option<ConnError> {
+    async fn find_mismatch(&self, route: Route<'_>, to: SocketAddr) -> Option<ConnError> {
         let probe = Probe { task: self.task, to, limit: self.cluster.connect_timeout / 2 };
-        if access.tls.is_some() {
-            return probe.finds_plain().await.then(|| self.plain_port(address));
+        if route.access.tls.is_some() {
+            return probe.finds_plain().await.then(|| self.plain_port(route));
         }
-        let why = format!(
+        probe.finds_tls(route.address).await.then(|| self.tls_port(route))
+    }
+
+    fn tls_port(&self, route: Route<'_>) -> ConnError {
+        route.tls_error(&format!(
             "the port expects TLS, and this connection is plain; add [clusters.{}.tls], or \
              tls=true in connection_string",
             self.cluster.key
-        );
-        probe.finds_tls(address).await.then(|| ConnError::tls(address, &why))
+        ))
     }
 
-    fn plain_port(&self, address: &str) -> ConnError {
-        let why = format!(
-            "the port is plain, without TLS; enable TLS on the server, or remove \
-             [clusters.{}.tls] and tls=true in connection_string",
+    fn plain_port(&self, route: Route<'_>) -> ConnError {
+        let remedy = match route.gateway {
+            Some(_) => "start the gateway with --tls-cert and --tls-key",
+            None => "enable TLS on the server",
+        };
+        route.tls_error(&format!(
+            "the port is plain, without TLS; {remedy}, or remove [clusters.{}.tls] and tls=true in \
+             connection_string",
             self.cluster.key
-        );
-        ConnError::tls(address, &why)
+        ))
     }
 
     /// Names the fault and the key that corrects it.
-    fn refused(&self, address: &str, TlsError { fault, why }: &TlsError) -> ConnError {
+    fn refused(&self, route: Route<'_>, TlsError { fault, why }: &TlsError) -> ConnError {
         let table = format!("[clusters.{}.tls]", self.cluster.key);
         let said = match fault {
             TlsFault::WrongAuthority => format!(
@@ -277,7 +380,7 @@ impl Connector<'_> {
             TlsFault::Setup => format!("{why}; correct ca_file or domain in {table}"),
             _ => format!("the handshake failed ({why}); see the server's log"),
         };
-        ConnError::tls(address, &said)
+        route.tls_error(&said)
     }
 }
 

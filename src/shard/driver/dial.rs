@@ -74,7 +74,12 @@ impl<E: Clone> ConnTask<E> {
         self.fd.get()
     }
 
-    /// Closes the stream that [`Attempt::connect`] returned.
+    /// Makes an accepted stream the socket of this task.
+    pub fn adopt(&self, stream: &TcpStream) {
+        self.fd.set(Some(stream.as_raw_fd()));
+    }
+
+    /// Closes the stream that [`Attempt::connect`] returned, or that was adopted.
     pub fn close(&self, stream: TcpStream) {
         self.fd.set(None);
         socket::close(stream);

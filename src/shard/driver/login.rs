@@ -20,6 +20,9 @@ pub(super) async fn open(
     let (cluster, resolver) = (&*shared.dial.cluster, &*shared.dial.resolver);
     let lost = |error: std::io::Error| ConnError::Lost(format!("{address}: {error}"));
     let log_in = async |stream: &mut Stream, credentials: &Credentials| {
+        // A block of a gateway can take long on a slow link, and its arrival is not silence.
+        let (listener, id) = (shared.clone(), socket.id);
+        stream.on_arrival(move || listener.drive(|client, now| client.handle_progress(now, id)));
         let frame = shared.drive(|client, _| client.handshake(socket.id, credentials))?;
         write_frame(stream, frame).await.map_err(lost)?;
         let mut intake = Intake::default();

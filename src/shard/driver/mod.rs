@@ -3,7 +3,7 @@
 //! It turns every command into I/O and the end of that I/O into exactly one event, and decides
 //! nothing. [`shard`] is the loop of one pinned thread. [`conn`] is a connection to Iggy and [`pg`]
 //! one to Postgres; both are built on [`dial`], [`duplex`] and [`tls`].
-//! Threads share only mailboxes.
+//! [`gateway`] has the threads of `tidegate gateway`. Threads share only mailboxes.
 //!
 //! A read or write in flight is never dropped: its connection is reset instead, and the operation
 //! ends by itself ([`socket`]).
@@ -24,6 +24,7 @@ mod duplex;
 mod fence;
 pub mod files;
 pub mod frames;
+pub(crate) mod gateway;
 pub(crate) mod in_process;
 pub mod intake;
 pub mod limits;
@@ -32,6 +33,7 @@ pub(crate) mod log_limit;
 mod login;
 pub(crate) mod netns;
 pub(crate) mod notify;
+mod packing;
 pub mod pg;
 pub(crate) mod plugin;
 mod probe;
@@ -46,6 +48,7 @@ pub(crate) mod stream;
 mod tcp;
 pub(crate) mod tls;
 pub(crate) mod traffic;
+mod transport;
 pub mod wake;
 
 pub use crate::compat::paths::shard_driver::*;

@@ -16,7 +16,7 @@ use monoio::net::TcpStream;
 use super::access::Tls;
 use super::dial::{Attempt, ConnTask};
 use super::socket::{SocketOptions, Target};
-use super::stream::{ALERT, HANDSHAKE};
+use super::transport::{ALERT, HANDSHAKE};
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader, ServerHeader};
 use crate::shard::event::ConnError;

@@ -162,10 +162,11 @@ impl Resolver {
         let _ = self.ask(|reply| Request::Run(Job::Read(cluster.into()), reply), given_up).await;
     }
 
-    /// Waits for the turn of a password login at `node`, as [`Resolver::look_up`] waits.
+    /// Waits for the turn of a password login, as [`Resolver::look_up`] waits. Logins with the same
+    /// name for their `node` take turns.
     pub(super) async fn login_turn(
         &self,
-        node: SocketAddr,
+        node: String,
         given_up: impl Fn() -> bool,
     ) -> Result<HeldTurn, String> {
         let (held, end) = reply::pair(self.thread.signal.clone());

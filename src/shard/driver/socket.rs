@@ -63,15 +63,36 @@ fn tcp_socket(to: SocketAddr, options: &SocketOptions) -> io::Result<Socket> {
 /// become blocking ones; epoll needs the opposite.
 pub async fn finish_connect(stream: &TcpStream) -> io::Result<()> {
     stream.writable(false).await?;
-    // SAFETY: `stream` owns the descriptor and outlives the borrow, which ends with this call.
-    let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-    let socket = SockRef::from(&fd);
-    if let Some(error) = socket.take_error()? {
-        return Err(error);
-    }
-    // Without this, a connect that was aborted early would look like success.
-    socket.peer_addr()?;
-    socket.set_nonblocking(monoio::utils::is_legacy())
+    with_socket(stream.as_raw_fd(), |socket| {
+        if let Some(error) = socket.take_error()? {
+            return Err(error);
+        }
+        // Without this, a connect that was aborted early would look like success.
+        socket.peer_addr()?;
+        socket.set_nonblocking(monoio::utils::is_legacy())
+    })
+}
+
+/// Lends `call` the socket of a descriptor that the caller owns.
+pub fn with_socket<T>(fd: RawFd, call: impl FnOnce(&Socket) -> T) -> T {
+    // SAFETY: the caller owns the descriptor, and the borrow ends with this call.
+    let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
+    call(&SockRef::from(&borrowed))
+}
+
+/// Whether the peer has closed or reset the connection, even if its last bytes are still unread.
+pub fn has_ended(fd: RawFd) -> bool {
+    let mut question = libc::pollfd { fd, events: libc::POLLRDHUP, revents: 0 };
+    // SAFETY: the kernel reads and writes one `pollfd`, which lives through the call.
+    unsafe { libc::poll(&raw mut question, 1, 0) > 0 }
+}
+
+/// Whether bytes that were written still wait for their first transmission.
+pub fn has_unsent_bytes(fd: RawFd) -> bool {
+    let mut unsent: libc::c_int = 0;
+    // SAFETY: this request writes one `c_int`, which lives through the call.
+    unsafe { libc::ioctl(fd, libc::SIOCOUTQNSD as _, &raw mut unsent) };
+    unsent > 0
 }
 
 /// Resets the connection of `fd`, which the caller still owns. Pending operations on it fail.

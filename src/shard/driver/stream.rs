@@ -1,31 +1,29 @@
-//! A connected byte stream to an Iggy node, plain or TLS.
+//! A connected byte stream to an Iggy node: a [`Transport`], with a gateway's packing on top of it
+//! if the node is behind one.
 //!
-//! A plain stream hands each buffer to the socket as it is. A TLS stream decrypts one record at a
-//! time into the caller's buffer, and holds at most [`PIECE`] bytes of ciphertext each way.
+//! Either way the caller reads and writes the bytes of Iggy's protocol. A write through a gateway
+//! takes about one block, so that a long request is on the link while its rest is being packed.
 
-use std::cell::RefCell;
-use std::io::{self, IoSlice};
-use std::rc::Rc;
+use std::io;
+use std::os::fd::RawFd;
 
 use monoio::BufResult;
 use monoio::buf::{IoBuf, IoBufMut, IoVecBuf, IoVecBufMut};
-use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
+use monoio::io::{AsyncReadRent, AsyncWriteRent};
 use monoio::net::TcpStream;
 use monoio::net::tcp::{TcpOwnedReadHalf, TcpOwnedWriteHalf};
 
 use super::dial::ConnTask;
-use super::duplex;
-use super::tls::{Session, TlsError};
-
-/// Most bytes in one read or write of a TLS stream's socket.
-const PIECE: usize = 128 * 1024;
-/// The read buffer while little is expected: one record with its overhead.
-const RECORD: usize = 17 * 1024;
+use super::packing::{BlockReader, BlockWriter};
+use super::tls::Session;
+use super::transport::{Transport, bytes_of, copy_into, parts_of};
+use crate::gateway::codec::Direction;
 
 /// The stream, or with another `S` one direction of it.
 pub(crate) struct Stream<S = TcpStream> {
-    socket: S,
-    tls: Option<Box<Encrypted>>,
+    transport: Transport<S>,
+    replies: Option<Box<Unpacked>>,
+    requests: Option<Box<BlockWriter>>,
 }
 
 /// The reading direction of a [`Stream`].
@@ -33,67 +31,46 @@ pub(super) type Reading<'a> = Stream<&'a mut TcpOwnedReadHalf>;
 /// The writing direction of a [`Stream`].
 pub(super) type Writing<'a> = Stream<&'a mut TcpOwnedWriteHalf>;
 
-/// Why a handshake did not succeed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum HandshakeError {
-    /// The server sent no byte.
-    #[error("{0}")]
-    Unanswered(io::Error),
-    /// The connection ended later.
-    #[error("{0}")]
-    Lost(io::Error),
-    /// What the server sent is not TLS.
-    #[error("the server's answer is not TLS")]
-    NotTls,
-    #[error("{}", .0.why)]
-    Refused(TlsError),
-}
-
-/// The session, which both directions share, and the ciphertext of this value's direction.
-struct Encrypted {
-    session: Rc<RefCell<Session>>,
-    arrived: Vec<u8>,
-    /// How much of `arrived` the session has.
+/// The replies that come from a gateway.
+struct Unpacked {
+    blocks: BlockReader,
+    /// The original bytes of the current block, and how many of them the caller has.
+    bytes: Vec<u8>,
     taken: usize,
 }
 
 impl Stream {
-    /// A stream that is plain until [`Stream::shake_hands`].
+    /// A stream that is plain until its transport shakes hands.
     pub fn new(socket: TcpStream) -> Stream {
-        Stream { socket, tls: None }
+        Stream::resume(socket, None)
     }
 
     /// A stream that continues what was begun on `socket`, with this session or in plain.
     pub fn resume(socket: TcpStream, session: Option<Session>) -> Stream {
-        let tls = session.map(|session| Encrypted::new(Rc::new(RefCell::new(session))));
-        Stream { socket, tls }
+        Stream { transport: Transport::new(socket, session), replies: None, requests: None }
     }
 
-    /// Runs the handshake of `session`; from then on the stream is encrypted.
-    pub async fn shake_hands(&mut self, session: Session) -> Result<(), HandshakeError> {
-        let tls = self.tls.insert(Encrypted::new(Rc::new(RefCell::new(session))));
-        let mut is_silent = true;
-        loop {
-            let lost = if is_silent { HandshakeError::Unanswered } else { HandshakeError::Lost };
-            tls.flush(&mut self.socket).await.map_err(lost)?;
-            if !tls.session.borrow().is_handshaking() {
-                return Ok(());
-            }
-            if tls.is_used_up() && tls.fill(&mut self.socket, 0).await.map_err(lost)? == 0 {
-                return Err(lost(io::Error::other("the server closed the connection")));
-            }
-            if std::mem::take(&mut is_silent) && !matches!(tls.arrived[0], ALERT | HANDSHAKE) {
-                return Err(HandshakeError::NotTls);
-            }
-            if let Err(error) = tls.feed() {
-                // The alert lets the server's log name the cause too.
-                let _ = tls.flush(&mut self.socket).await;
-                return Err(HandshakeError::Refused(error));
-            }
+    /// For the handshakes that come before Iggy's protocol.
+    pub(super) fn transport(&mut self) -> &mut Transport {
+        &mut self.transport
+    }
+
+    /// A gateway has accepted the connection, whose socket is `fd`.
+    pub(super) fn begin_packing(&mut self, fd: RawFd) {
+        let replies = Unpacked { blocks: BlockReader::new(), bytes: Vec::new(), taken: 0 };
+        self.replies = Some(Box::new(replies));
+        self.requests = Some(Box::new(BlockWriter::new(Direction::Requests, fd)));
+    }
+
+    /// Has `listener` called whenever bytes arrive from a gateway. A read returns them only when
+    /// their block is complete.
+    pub(super) fn on_arrival(&mut self, listener: impl Fn() + 'static) {
+        if let Some(replies) = &mut self.replies {
+            replies.blocks.on_arrival(listener);
         }
     }
 
-    /// Runs `reader` and `writer` to their ends, then closes the socket ([`duplex::run`]).
+    /// Runs `reader` and `writer` to their ends, then closes the socket ([`super::duplex::run`]).
     pub(super) async fn run<E: Clone>(
         self,
         task: &ConnTask<E>,
@@ -101,110 +78,49 @@ impl Stream {
         writer: impl AsyncFnOnce(&mut Writing<'_>),
         watchdog: impl Future<Output = ()>,
     ) {
-        let Stream { socket, tls } = self;
-        let writers = tls.as_ref().map(|tls| Encrypted::new(tls.session.clone()));
-        duplex::run(
+        let Stream { transport, replies, requests } = self;
+        let running = transport.run(
             task,
-            socket,
-            async |socket| reader(&mut Stream { socket, tls }).await,
-            async |socket| writer(&mut Stream { socket, tls: writers }).await,
+            async |transport| reader(&mut Stream { transport, replies, requests: None }).await,
+            async |transport| writer(&mut Stream { transport, replies: None, requests }).await,
             watchdog,
-        )
-        .await;
+        );
+        running.await;
     }
 
     /// Closes a stream that is not run.
     pub(super) fn close<E: Clone>(self, task: &ConnTask<E>) {
-        task.close(self.socket);
+        self.transport.close(task);
     }
 }
 
-/// The first byte of a TLS record of each kind that can answer a client.
-pub(super) const ALERT: u8 = 21;
-pub(super) const HANDSHAKE: u8 = 22;
-
-impl Encrypted {
-    fn new(session: Rc<RefCell<Session>>) -> Box<Encrypted> {
-        Box::new(Encrypted { session, arrived: Vec::new(), taken: 0 })
-    }
-
-    fn is_used_up(&self) -> bool {
-        self.taken == self.arrived.len()
-    }
-
-    /// One read of ciphertext. A connection that waits for a header holds only a small buffer.
-    async fn fill(&mut self, socket: &mut impl AsyncReadRent, wanted: usize) -> io::Result<usize> {
-        let size = if wanted > RECORD { PIECE } else { RECORD };
-        let mut buffer = std::mem::take(&mut self.arrived);
-        if buffer.capacity() != size {
-            buffer = Vec::with_capacity(size);
-        }
-        buffer.clear();
-        self.taken = 0;
-        let (read, buffer) = socket.read(buffer).await;
-        self.arrived = buffer;
-        read
-    }
-
-    /// Gives the session some of the ciphertext; false when the server has ended the session.
-    fn feed(&mut self) -> Result<bool, TlsError> {
-        let mut rest = &self.arrived[self.taken..];
-        let goes_on = self.session.borrow_mut().feed(&mut rest);
-        self.taken = self.arrived.len() - rest.len();
-        goes_on
-    }
-
+impl Unpacked {
     async fn read(
         &mut self,
-        socket: &mut impl AsyncReadRent,
+        transport: &mut impl AsyncReadRent,
         buffer: &mut impl IoBufMut,
     ) -> io::Result<usize> {
-        let (room, mut len, mut goes_on) = (buffer.bytes_total(), 0, true);
-        loop {
-            self.session.borrow_mut().take_plain(room - len, |chunk| {
-                // SAFETY: `buffer` has `room` writable bytes, and the chunks add up to no more.
-                unsafe { buffer.write_ptr().add(len).copy_from(chunk.as_ptr(), chunk.len()) };
-                len += chunk.len();
-            });
-            if len == room || !goes_on || (len > 0 && self.is_used_up()) {
-                break;
-            }
-            if self.is_used_up() && self.fill(socket, room).await? == 0 {
-                break;
-            }
-            goes_on = self.feed().map_err(|error| io::Error::other(error.why))?;
+        while self.taken == self.bytes.len() {
+            // A connection that waits holds no unpacked block.
+            self.bytes = Vec::new();
+            self.taken = 0;
+            let Some(bytes) = self.blocks.next(transport, || usize::MAX).await? else {
+                return Ok(0);
+            };
+            self.bytes = bytes;
         }
-        // SAFETY: the first `len` bytes were written above.
-        unsafe { buffer.set_init(len) };
+        let len = copy_into(buffer, &self.bytes[self.taken..]);
+        self.taken += len;
         Ok(len)
-    }
-
-    /// Encrypts the first [`PIECE`] bytes of `parts`, and returns how many there were.
-    fn encrypt<'a>(&self, parts: impl Iterator<Item = &'a [u8]>) -> usize {
-        let mut room = PIECE;
-        let within = parts.map_while(|part| {
-            let len = (room > 0).then(|| part.len().min(room))?;
-            room -= len;
-            Some(IoSlice::new(&part[..len]))
-        });
-        self.session.borrow_mut().send_parts(&within.collect::<Vec<_>>());
-        PIECE - room
-    }
-
-    /// Writes everything that the session has to send.
-    async fn flush(&self, socket: &mut impl AsyncWriteRent) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        self.session.borrow_mut().take_output(&mut bytes);
-        socket.write_all(bytes).await.0.map(drop)
     }
 }
 
 impl<S: AsyncReadRent> AsyncReadRent for Stream<S> {
     async fn read<T: IoBufMut>(&mut self, mut buffer: T) -> BufResult<usize, T> {
-        if let Some(tls) = &mut self.tls {
-            return (tls.read(&mut self.socket, &mut buffer).await, buffer);
+        if let Some(replies) = &mut self.replies {
+            return (replies.read(&mut self.transport, &mut buffer).await, buffer);
         }
-        self.socket.read(buffer).await
+        self.transport.read(buffer).await
     }
 
     async fn readv<T: IoVecBufMut>(&mut self, buffers: T) -> BufResult<usize, T> {
@@ -214,30 +130,22 @@ impl<S: AsyncReadRent> AsyncReadRent for Stream<S> {
 
 impl<S: AsyncWriteRent> AsyncWriteRent for Stream<S> {
     async fn write<T: IoBuf>(&mut self, buffer: T) -> BufResult<usize, T> {
-        let Some(tls) = &self.tls else { return self.socket.write(buffer).await };
-        // SAFETY: an `IoBuf` has that many initialized bytes there.
-        let bytes = unsafe { std::slice::from_raw_parts(buffer.read_ptr(), buffer.bytes_init()) };
-        let len = tls.encrypt([bytes].into_iter());
-        (tls.flush(&mut self.socket).await.map(|()| len), buffer)
+        let Some(blocks) = &mut self.requests else { return self.transport.write(buffer).await };
+        let len = blocks.pack([bytes_of(&buffer)].into_iter());
+        (blocks.write_to(&mut self.transport).await.map(|_| len), buffer)
     }
 
     async fn writev<T: IoVecBuf>(&mut self, buffers: T) -> BufResult<usize, T> {
-        let Some(tls) = &self.tls else { return self.socket.writev(buffers).await };
-        let (list, count) = (buffers.read_iovec_ptr(), buffers.read_iovec_len());
-        // SAFETY: an `IoVecBuf` lists `count` parts, which are initialized and live as long as it.
-        let parts = (0..count).map(|index| unsafe {
-            let part = *list.add(index);
-            std::slice::from_raw_parts(part.iov_base.cast::<u8>(), part.iov_len)
-        });
-        let len = tls.encrypt(parts);
-        (tls.flush(&mut self.socket).await.map(|()| len), buffers)
+        let Some(blocks) = &mut self.requests else { return self.transport.writev(buffers).await };
+        let len = blocks.pack(parts_of(&buffers));
+        (blocks.write_to(&mut self.transport).await.map(|_| len), buffers)
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        self.socket.flush().await
+        self.transport.flush().await
     }
 
     async fn shutdown(&mut self) -> io::Result<()> {
-        self.socket.shutdown().await
+        self.transport.shutdown().await
     }
 }

@@ -12,6 +12,7 @@ mod destination;
 mod echo;
 mod files;
 mod first_sight;
+mod gateway;
 mod history;
 mod holes;
 mod lag;

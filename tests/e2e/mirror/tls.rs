@@ -27,7 +27,10 @@ fn put(rig: &Rig, name: &str, content: &str) -> PathBuf {
 
 /// Writes the configuration with other keys for the address and the login of each cluster.
 fn configure(rig: &Rig, up: &str, down: &str) {
-    let mut config = rig.config.text(&rig.home);
+    // These tests are about TLS to the nodes themselves.
+    let config = rig.config.text(&rig.home);
+    let mut config: String =
+        config.split_inclusive('\n').filter(|line| !line.starts_with("gateway =")).collect();
     for (cluster, keys) in [(&rig.pair.up, up), (&rig.pair.down, down)] {
         let address = cluster.address();
         let usual = format!("address = {address:?}\nusername = \"iggy\"\npassword = \"iggy\"");

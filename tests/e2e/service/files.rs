@@ -6,12 +6,17 @@ use std::process::Command;
 use super::{PROGRAM, TEMPLATE, UNIT, read, setting};
 use crate::support::{Config, Home, Port, unique_topic};
 
+const GATEWAY: &str = "packaging/systemd/tidegate-gateway.service";
 const EXAMPLE: &str = "packaging/tidegate.toml";
 
 #[test]
 fn systemd_accepts_the_units() {
     let home = Home::new();
-    for (unit, name) in [(UNIT, "tidegate.service"), (TEMPLATE, "tidegate@0.service")] {
+    for (unit, name) in [
+        (UNIT, "tidegate.service"),
+        (TEMPLATE, "tidegate@0.service"),
+        (GATEWAY, "tidegate-gateway.service"),
+    ] {
         let copy = home.path().join(name);
         fs::write(&copy, read(unit).replace("/usr/bin/tidegate", PROGRAM)).expect("a file");
         let mut verify = Command::new("systemd-analyze");
@@ -31,6 +36,17 @@ fn the_template_has_every_setting_of_the_unit() {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     assert_eq!(shared(TEMPLATE), shared(UNIT));
+}
+
+#[test]
+fn the_gateways_unit_has_the_sandbox_of_the_daemons() {
+    let sandbox = |unit| {
+        let text = read(unit);
+        let lines = text.lines().skip_while(|line| !line.starts_with("LimitMEMLOCK="));
+        Vec::from_iter(lines.filter(|line| !line.starts_with('#')).map(str::to_owned))
+    };
+    assert!(sandbox(UNIT).len() > 20);
+    assert_eq!(sandbox(GATEWAY), sandbox(UNIT));
 }
 
 #[test]

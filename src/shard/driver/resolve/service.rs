@@ -39,7 +39,7 @@ pub(super) enum Request {
     /// A cluster's files have been read again.
     Update(Arc<str>, Loaded),
     /// Queue a password login for this node.
-    LogIn(SocketAddr, Login),
+    LogIn(String, Login),
 }
 
 /// A login that waits for its turn, or has it.
@@ -75,7 +75,7 @@ struct Service {
     queued: VecDeque<Job>,
     running: Vec<(Job, Pending<Found>)>,
     /// The nodes that have logins. Clusters that lead to the same node share its pacer.
-    pacers: BTreeMap<SocketAddr, Pacer<Login>>,
+    pacers: BTreeMap<String, Pacer<Login>>,
 }
 
 pub(super) fn start(look_up: Arc<LookUp>) -> io::Result<Handle> {

@@ -22,8 +22,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error, OtherError,
-    RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, ClientConnection, Connection, DigitallySignedStruct, Error,
+    OtherError, RootCertStore, ServerConfig, ServerConnection, SignatureScheme,
 };
 
 use self::certificate::OldVersion;
@@ -88,8 +88,9 @@ pub struct Trust {
 
 /// One TLS session.
 pub struct Session {
-    tls: ClientConnection,
-    verifier: Arc<Verifier>,
+    tls: Connection,
+    /// `None` on the server's side.
+    verifier: Option<Arc<Verifier>>,
 }
 
 impl PartialEq for Trust {
@@ -153,11 +154,18 @@ impl Trust {
         let mut tls = ClientConnection::new(self.config.clone(), name)
             .map_err(|error| setup(error.to_string()))?;
         tls.set_buffer_limit(None);
-        Ok(Session { tls, verifier: self.verifier.clone() })
+        Ok(Session { tls: tls.into(), verifier: Some(self.verifier.clone()) })
     }
 }
 
 impl Session {
+    /// The server's side of a session, for a gateway.
+    pub fn accept(config: Arc<ServerConfig>) -> Result<Session, TlsError> {
+        let mut tls = ServerConnection::new(config).map_err(|error| setup(error.to_string()))?;
+        tls.set_buffer_limit(None);
+        Ok(Session { tls: tls.into(), verifier: None })
+    }
+
     /// True until both sides agree.
     pub fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
@@ -214,12 +222,14 @@ impl Session {
         let _ = self.tls.writer().write_vectored(parts);
     }
 
-    /// The session as a stream over a blocking socket, for tools; it shakes hands when first used.
+    /// A client's session as a stream over a blocking socket, for tools. It shakes hands when it is
+    /// first used.
     pub fn over<'a, S: Read + Write>(
         &'a mut self,
         socket: &'a mut S,
     ) -> rustls::Stream<'a, ClientConnection, S> {
-        rustls::Stream::new(&mut self.tls, socket)
+        let Connection::Client(tls) = &mut self.tls else { panic!("not a client's session") };
+        rustls::Stream::new(tls, socket)
     }
 
     /// Queues a close notification.
@@ -241,7 +251,7 @@ impl Session {
     /// The channel binding data; `None` if the certificate has no hash algorithm, or the server did
     /// not prove that it owns the certificate.
     pub fn server_end_point(&self) -> Option<Vec<u8>> {
-        if self.verifier.unproven.load(Ordering::Relaxed) {
+        if self.verifier.as_ref()?.unproven.load(Ordering::Relaxed) {
             return None;
         }
         end_point::server_end_point(self.tls.peer_certificates()?.first()?)

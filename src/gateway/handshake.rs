@@ -1,0 +1,244 @@
+//! The two messages that open a connection to a gateway: the daemon's hello, and the answer.
+//!
+//! ```text
+//! both     "TIDEGATE" | version:2 | length of the body:2 | body
+//! hello    dial timeout in ms:4 | length of the node's address:2 | address | zeros
+//! answer   code:1 | text: the node's socket address for code 0, else the cause of the refusal
+//! ```
+//!
+//! Numbers are little-endian. The version covers the blocks that follow, too. The prefix and a
+//! refusal keep their layout in every version, so that any two releases can report a mismatch.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::iggy_wire::frame::HEADER_LEN;
+
+/// The version of the handshake and of the blocks.
+pub(crate) const VERSION: u16 = 1;
+/// The length of what precedes a body.
+pub(crate) const PREFIX_LEN: usize = 12;
+
+const MAGIC: &[u8; 8] = b"TIDEGATE";
+/// The longest body.
+const MAX_BODY: usize = 1024;
+/// A hello is padded to the length of Iggy's header. An Iggy server that is mistaken for a gateway
+/// then closes the connection at once, instead of waiting for the rest of a header.
+const MIN_HELLO_BODY: usize = HEADER_LEN - PREFIX_LEN;
+
+/// A daemon asks to be connected to a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hello {
+    /// `host:port`, as the daemon's configuration or the cluster's roster has it.
+    pub node: String,
+    /// The time within which the daemon needs the result of the dial.
+    pub dial_timeout: Duration,
+}
+
+/// What the gateway has done about a hello.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The node has accepted a connection at this socket address. Blocks follow.
+    Connected(SocketAddr),
+    /// With the cause and its remedy, for the operator. The gateway closes the connection.
+    Refused(Refusal, String),
+}
+
+/// Why a gateway does not connect a daemon. The numbers are the codes of the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The hello is malformed or of another version. An unknown code is read as this one.
+    Protocol = 1,
+    /// The gateway serves TLS, and the hello came in plain.
+    NeedsTls = 2,
+    /// The node is not among the addresses of `--to`.
+    NotListed = 3,
+    /// The gateway has `--max-connections`, or is stopping.
+    Busy = 4,
+    /// The dial has failed.
+    NodeUnreachable = 5,
+    /// TLS between the gateway and the node has failed in a way that the operator must correct.
+    NodeTls = 6,
+}
+
+/// Why bytes are not a hello or an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HandshakeFault {
+    #[error("the bytes are not a handshake of `tidegate gateway`")]
+    OtherProtocol,
+    #[error(
+        "the peer speaks version {0} of the gateway's protocol, expected {VERSION}; run the same \
+         release of Tidegate on both sides"
+    )]
+    OtherVersion(u16),
+    #[error("the handshake announces {0} bytes, expected at most {MAX_BODY}")]
+    TooLong(usize),
+    #[error("the handshake is malformed")]
+    Malformed,
+}
+
+/// What precedes the body of a hello or an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Prefix {
+    version: u16,
+    pub body_len: usize,
+}
+
+impl Prefix {
+    pub fn parse(bytes: &[u8]) -> Result<Prefix, HandshakeFault> {
+        let Some(&[v0, v1, l0, l1]) = bytes.strip_prefix(MAGIC) else {
+            return Err(HandshakeFault::OtherProtocol);
+        };
+        match usize::from(u16::from_le_bytes([l0, l1])) {
+            body_len @ ..=MAX_BODY => {
+                Ok(Prefix { version: u16::from_le_bytes([v0, v1]), body_len })
+            }
+            body_len => Err(HandshakeFault::TooLong(body_len)),
+        }
+    }
+
+    fn require_our_version(self) -> Result<(), HandshakeFault> {
+        if self.version == VERSION {
+            Ok(())
+        } else {
+            Err(HandshakeFault::OtherVersion(self.version))
+        }
+    }
+}
+
+impl Hello {
+    pub fn encode(&self) -> Vec<u8> {
+        let millis = u32::try_from(self.dial_timeout.as_millis()).unwrap_or(u32::MAX);
+        let mut body = millis.to_le_bytes().to_vec();
+        body.extend(length_of(self.node.as_bytes()));
+        body.extend(self.node.as_bytes());
+        body.resize(body.len().max(MIN_HELLO_BODY), 0);
+        with_prefix(&body)
+    }
+
+    pub fn parse(prefix: Prefix, body: &[u8]) -> Result<Hello, HandshakeFault> {
+        prefix.require_our_version()?;
+        let read = || {
+            let (millis, rest) = body.split_first_chunk()?;
+            let (len, rest) = rest.split_first_chunk()?;
+            let node = str::from_utf8(rest.get(..usize::from(u16::from_le_bytes(*len)))?).ok()?;
+            let dial_timeout = Duration::from_millis(u32::from_le_bytes(*millis).into());
+            // The address is quoted in logs.
+            let is_printable = !node.contains(char::is_control);
+            is_printable.then(|| Hello { node: node.to_owned(), dial_timeout })
+        };
+        read().ok_or(HandshakeFault::Malformed)
+    }
+}
+
+impl Answer {
+    /// A text that does not fit the body is cut.
+    pub fn encode(&self) -> Vec<u8> {
+        let (code, text) = match self {
+            Answer::Connected(peer) => (0, peer.to_string()),
+            Answer::Refused(refusal, why) => (*refusal as u8, why.clone()),
+        };
+        let text = &text[..text.floor_char_boundary(MAX_BODY - 1)];
+        with_prefix(&[&[code], text.as_bytes()].concat())
+    }
+
+    pub fn parse(prefix: Prefix, body: &[u8]) -> Result<Answer, HandshakeFault> {
+        let (&code, text) = body.split_first().ok_or(HandshakeFault::Malformed)?;
+        // The text reaches terminals, through the daemon's status.
+        let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
+        if code == 0 {
+            prefix.require_our_version()?;
+            return text.parse().map(Answer::Connected).map_err(|_| HandshakeFault::Malformed);
+        }
+        let known = Refusal::ALL.into_iter().find(|refusal| *refusal as u8 == code);
+        Ok(Answer::Refused(known.unwrap_or(Refusal::Protocol), text))
+    }
+}
+
+impl Refusal {
+    /// In the order of their codes.
+    pub const ALL: [Refusal; 6] = [
+        Refusal::Protocol,
+        Refusal::NeedsTls,
+        Refusal::NotListed,
+        Refusal::Busy,
+        Refusal::NodeUnreachable,
+        Refusal::NodeTls,
+    ];
+
+    /// The label in metrics and logs.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Refusal::Protocol => "protocol",
+            Refusal::NeedsTls => "needs_tls",
+            Refusal::NotListed => "not_listed",
+            Refusal::Busy => "busy",
+            Refusal::NodeUnreachable => "node_unreachable",
+            Refusal::NodeTls => "node_tls",
+        }
+    }
+}
+
+fn with_prefix(body: &[u8]) -> Vec<u8> {
+    [&MAGIC[..], &VERSION.to_le_bytes(), &length_of(body), body].concat()
+}
+
+fn length_of(bytes: &[u8]) -> [u8; 2] {
+    u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HELLO: &[u8] = include_bytes!("../../tests/golden/gateway/hello_v1.bin");
+    const CONNECTED: &[u8] = include_bytes!("../../tests/golden/gateway/connected_v1.bin");
+    const REFUSED: &[u8] = include_bytes!("../../tests/golden/gateway/refused_v1.bin");
+
+    fn split(message: &[u8]) -> (Prefix, &[u8]) {
+        let (prefix, body) = message.split_at(PREFIX_LEN);
+        let prefix = Prefix::parse(prefix).unwrap();
+        assert_eq!(prefix.body_len, body.len());
+        (prefix, body)
+    }
+
+    #[test]
+    fn the_messages_match_their_golden_files() {
+        let hello = Hello { node: "10.0.0.1:8090".into(), dial_timeout: Duration::from_secs(3) };
+        assert_eq!(hello.encode(), HELLO);
+        let (prefix, body) = split(HELLO);
+        assert_eq!(Hello::parse(prefix, body), Ok(hello));
+        for (answer, golden) in [
+            (Answer::Connected("10.0.0.1:8090".parse().unwrap()), CONNECTED),
+            (Answer::Refused(Refusal::NotListed, "add --to 10.0.0.2:8090".into()), REFUSED),
+        ] {
+            assert_eq!(answer.encode(), golden);
+            let (prefix, body) = split(golden);
+            assert_eq!(Answer::parse(prefix, body), Ok(answer));
+        }
+    }
+
+    #[test]
+    fn only_a_refusal_is_understood_across_versions() {
+        let of_version_2 = |message| {
+            let (prefix, body) = split(message);
+            (Prefix { version: 2, ..prefix }, body)
+        };
+        let (prefix, body) = of_version_2(HELLO);
+        assert_eq!(Hello::parse(prefix, body), Err(HandshakeFault::OtherVersion(2)));
+        let (prefix, body) = of_version_2(CONNECTED);
+        assert_eq!(Answer::parse(prefix, body), Err(HandshakeFault::OtherVersion(2)));
+        let newer = Answer::parse(prefix, b"\xffa new \x1b[31mcause");
+        assert_eq!(newer, Ok(Answer::Refused(Refusal::Protocol, "a new  [31mcause".into())));
+    }
+
+    #[test]
+    fn lengths_are_bounded() {
+        assert_eq!(Prefix::parse(b"TIDEGATE\x01\0\x01\x04"), Err(HandshakeFault::TooLong(1025)));
+        assert_eq!(Prefix::parse(b"GET / HTTP/1"), Err(HandshakeFault::OtherProtocol));
+        let long = Answer::Refused(Refusal::Busy, "é".repeat(MAX_BODY)).encode();
+        let (prefix, body) = split(&long);
+        let cut = Answer::Refused(Refusal::Busy, "é".repeat(MAX_BODY / 2 - 1));
+        assert_eq!(Answer::parse(prefix, body), Ok(cut));
+    }
+}

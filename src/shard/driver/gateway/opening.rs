@@ -1,0 +1,248 @@
+//! The handshake between a daemon and a gateway, and the gateway's dial of the node.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
+use std::time::{Duration, Instant};
+
+use monoio::io::{AsyncReadRent, AsyncReadRentExt, AsyncWriteRentExt};
+use monoio::net::TcpStream;
+use socket2::{Domain, Socket, TcpKeepalive, Type};
+
+use super::Accepted;
+use super::connection::Connection;
+use crate::config::access::CongestionControl;
+use crate::config::same_address;
+use crate::gateway::handshake::{Answer, HandshakeFault, Hello, PREFIX_LEN, Prefix, Refusal};
+use crate::shard::driver::dial::Attempt;
+use crate::shard::driver::socket::{SocketOptions, Target, with_socket};
+use crate::shard::driver::tcp;
+use crate::shard::driver::tls::Session;
+use crate::shard::driver::transport::{HandshakeError, Transport};
+
+/// The receive buffer that is requested for a daemon's socket. The kernel doubles it.
+const RECEIVE_BUFFER: usize = 8 << 20;
+/// A peer that is gone without a reset is given up after this long. A daemon's pings cannot show
+/// that, because only the daemon waits for their replies.
+const DEAD_PEER: Duration = Duration::from_secs(120);
+/// The reads for which a refused client may go on sending.
+const READS_AFTER_REFUSAL: usize = 8;
+
+/// Both sides of a connection whose handshake is complete.
+pub(super) struct Opened {
+    pub daemon: Transport,
+    pub node: Transport,
+}
+
+/// Why a daemon is not connected.
+enum Failure {
+    Refused(Refusal, String),
+    /// The daemon cannot be told.
+    Lost(String),
+}
+
+impl From<HandshakeFault> for Failure {
+    fn from(fault: HandshakeFault) -> Failure {
+        Failure::Refused(Refusal::Protocol, fault.to_string())
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure::Lost(error.to_string())
+    }
+}
+
+/// The daemon's side: sends the hello, and reads the answer.
+pub(in crate::shard::driver) async fn greet(
+    transport: &mut Transport,
+    hello: &Hello,
+) -> Result<Answer, String> {
+    let exchange = async {
+        transport.write_all(hello.encode()).await.0?;
+        let (prefix, body) = read_message(transport).await?;
+        Ok(Answer::parse(prefix, &body)?)
+    };
+    exchange.await.map_err(|failure| match failure {
+        Failure::Refused(_, why) => why,
+        Failure::Lost(why) => format!(
+            "no answer to the handshake ({why}); see whether `tidegate gateway` listens there"
+        ),
+    })
+}
+
+async fn read_message(transport: &mut Transport) -> Result<(Prefix, Box<[u8]>), Failure> {
+    let (read, prefix) = transport.read_exact(Box::from([0; PREFIX_LEN].as_slice())).await;
+    read?;
+    let prefix = Prefix::parse(&prefix)?;
+    let (read, body) = transport.read_exact(vec![0; prefix.body_len].into_boxed_slice()).await;
+    read?;
+    Ok((prefix, body))
+}
+
+/// The gateway's side. After `None`, the sockets are closed.
+pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<Opened> {
+    let Accepted { socket, peer, tls } = accepted;
+    // A connection can be displaced before its task first runs.
+    if connection.daemon.is_ending() {
+        return None;
+    }
+    socket.set_nonblocking(monoio::utils::is_legacy()).ok()?;
+    let socket = TcpStream::from_std(socket).ok()?;
+    connection.daemon.adopt(&socket);
+    let prepared = prepare(socket.as_raw_fd(), connection.shard.common.buffers);
+    let mut daemon = Transport::new(socket, None);
+    let connect = async {
+        prepared?;
+        if let Some(config) = tls {
+            let session = Session::accept(config).map_err(|error| Failure::Lost(error.why))?;
+            daemon.shake_hands(session).await.map_err(no_tls_session)?;
+        }
+        let (prefix, body) = read_message(&mut daemon).await?;
+        dial(connection, &Hello::parse(prefix, &body)?).await
+    };
+    match connect.await {
+        Ok((node, reached)) => {
+            // After a failure, the relay finds the socket ended.
+            let _ = daemon.write_all(Answer::Connected(reached).encode()).await;
+            return Some(Opened { daemon, node });
+        }
+        Err(Failure::Refused(refusal, why)) => {
+            connection.shard.counters().refusals(refusal).add(1);
+            tracing::warn!(%peer, cause = refusal.as_str(), why, "a connection is refused");
+            let _ = daemon.write_all(Answer::Refused(refusal, why).encode()).await;
+            connection.close();
+            for _ in 0..READS_AFTER_REFUSAL {
+                if !matches!(daemon.read(Vec::with_capacity(4096)).await.0, Ok(1..)) {
+                    break;
+                }
+            }
+        }
+        // A probe of the port ends like this too.
+        Err(Failure::Lost(why)) => tracing::debug!(%peer, why, "a handshake was not completed"),
+    }
+    daemon.close(&connection.daemon);
+    None
+}
+
+fn no_tls_session(error: HandshakeError) -> Failure {
+    match error {
+        HandshakeError::NotTls => {
+            Failure::Refused(Refusal::NeedsTls, "the gateway expects TLS".into())
+        }
+        other => Failure::Lost(other.to_string()),
+    }
+}
+
+/// Connects to the node of a hello, and returns the socket address that has accepted.
+async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, SocketAddr), Failure> {
+    let (shard, wanted) = (&connection.shard, &hello.node);
+    let Some(node) = shard.options().nodes.iter().find(|node| same_address(node, wanted)) else {
+        let why = format!("it may not dial {wanted}; restart it with a further --to {wanted}");
+        return Err(Failure::Refused(Refusal::NotListed, why));
+    };
+    let counters = &shard.common.counters;
+    if counters.logged_in.value() >= counters.max_connections {
+        let most = counters.max_connections;
+        let why = format!("it has reached --max-connections {most}; raise that limit");
+        return Err(Failure::Refused(Refusal::Busy, why));
+    }
+    let started = Instant::now();
+    let lookup = Attempt::new(&connection.node);
+    let found = lookup.resolve(&shard.resolver, node, hello.dial_timeout).await;
+    let found = found.map_err(|why| unreachable(node, &why))?;
+    let mut failure = unreachable(node, "the name has no address");
+    for (index, to) in found.iter().enumerate() {
+        let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
+        let share = hello.dial_timeout.saturating_sub(started.elapsed()) / left;
+        let attempt = Attempt::new(&connection.node);
+        match attempt.within(share, connect(connection, &attempt, node, *to)).await {
+            Ok(transport) => return Ok((transport, *to)),
+            Err(_) if attempt.timeout().is_some() => {
+                failure = unreachable(node, &format!("no answer within {share:.1?}"));
+            }
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+async fn connect(
+    connection: &Connection,
+    attempt: &Attempt<'_, ()>,
+    node: &str,
+    to: SocketAddr,
+) -> Result<Transport, Failure> {
+    if connection.node.is_ending() {
+        return Err(Failure::Lost("the connection was reset".into()));
+    }
+    let tls_failure = |why: &str| {
+        let why = format!(
+            "its TLS connection to {node} failed ({why}); correct --node-tls, --node-ca-file or \
+             --node-domain"
+        );
+        Failure::Refused(Refusal::NodeTls, why)
+    };
+    let session = connection.shard.options().node_tls.as_ref().map(|tls| tls.begin(node));
+    let session = session.transpose().map_err(|error| tls_failure(&error.why))?;
+    // With `SO_LINGER` 0 the kernel drops unsent requests, even if the gateway is killed.
+    let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
+    let socket = attempt.connect(&Target::Tcp(to), &options).await;
+    let socket = socket.map_err(|error| unreachable(node, &error.to_string()))?;
+    let mut transport = Transport::new(socket, None);
+    if let Some(session) = session
+        && let Err(error) = transport.shake_hands(session).await
+    {
+        transport.close(&connection.node);
+        return Err(match error {
+            HandshakeError::Refused(_) | HandshakeError::NotTls => tls_failure(&error.to_string()),
+            lost => unreachable(node, &format!("TLS handshake: {lost}")),
+        });
+    }
+    Ok(transport)
+}
+
+fn unreachable(node: &str, why: &str) -> Failure {
+    Failure::Refused(Refusal::NodeUnreachable, format!("it cannot reach {node}: {why}"))
+}
+
+/// Which buffers a request can make larger than the kernel's autotuning does. A request ends the
+/// autotuning, so it is made only then.
+#[derive(Clone, Copy)]
+pub(super) struct SocketBuffers {
+    can_enlarge_send: bool,
+    can_enlarge_receive: bool,
+}
+
+impl SocketBuffers {
+    /// Reads the kernel's limits; blocks.
+    pub fn probe() -> SocketBuffers {
+        let compare = || {
+            let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_rmem").ok()?;
+            let autotuned: usize = limits.split_whitespace().nth(2)?.parse().ok()?;
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
+            socket.set_recv_buffer_size(RECEIVE_BUFFER).ok()?;
+            Some(socket.recv_buffer_size().ok()? > autotuned)
+        };
+        let can_enlarge_receive = compare().unwrap_or(false);
+        SocketBuffers { can_enlarge_send: tcp::can_enlarge_send_buffer(), can_enlarge_receive }
+    }
+}
+
+/// Sets the options of a daemon's socket, whose TCP handshake has measured the path.
+fn prepare(fd: RawFd, buffers: SocketBuffers) -> io::Result<()> {
+    tcp::select_congestion_control(fd, &CongestionControl::Auto);
+    if buffers.can_enlarge_send {
+        tcp::enlarge_send_buffer(fd);
+    }
+    with_socket(fd, |socket| {
+        if buffers.can_enlarge_receive && tcp::is_far(fd) {
+            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+        }
+        socket.set_tcp_nodelay(true)?;
+        socket.set_linger(Some(Duration::ZERO))?;
+        let probes = TcpKeepalive::new().with_time(DEAD_PEER / 2).with_interval(DEAD_PEER / 8);
+        socket.set_tcp_keepalive(&probes)?;
+        socket.set_tcp_user_timeout(Some(DEAD_PEER))
+    })
+}

@@ -1,0 +1,183 @@
+//! Forwards an open connection: it unpacks requests for the node, and packs replies for the daemon.
+//!
+//! A mirror relies on one rule: a request that the daemon has given up is not appended after
+//! `settle`. A daemon gives up by resetting its socket, but the bytes that had arrived before stay
+//! readable. So every write to the node directly follows a check of the daemon's socket.
+
+use std::io;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use monoio::BufResult;
+use monoio::buf::{IoBuf, IoVecBuf};
+use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
+use monoio::net::TcpStream;
+
+use super::connection::Connection;
+use super::opening::Opened;
+use crate::gateway::codec::{Direction, MAX_BLOCK_LEN};
+use crate::gateway::counters::ResetCause;
+use crate::shard::driver::packing::{BlockReader, BlockWriter};
+use crate::shard::driver::socket::{self, with_socket};
+use crate::shard::driver::transport::{Transport, bytes_of};
+
+/// The read buffer between two replies, which is all that an idle connection holds.
+const IDLE_BUFFER: usize = 8 << 10;
+/// The start of a reply waits at most this long for the rest of its block, so that a slow node does
+/// not look like a silent one.
+const MAX_HOLD: Duration = Duration::from_millis(100);
+
+/// Runs the connection to its end, and closes both sockets.
+pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Opened) {
+    let to_node = node.writing_through(CheckedWriter { connection });
+    let running = daemon.run(
+        &connection.daemon,
+        async |from_daemon| {
+            if let Err(error) = forward_requests(connection, from_daemon, to_node).await
+                && error.kind() == io::ErrorKind::InvalidData
+            {
+                connection.reset_for(ResetCause::BadInput, &error.to_string());
+            }
+            connection.reset();
+        },
+        async |to_daemon| match forward_replies(connection, &mut node, to_daemon).await {
+            Ok(()) => connection.close(),
+            // The gateway has ended the node's socket itself, and the daemon may still be reading.
+            Err(_) if connection.node.is_ending() => {}
+            Err(_) => connection.reset(),
+        },
+        std::future::pending(),
+    );
+    running.await;
+    node.close(&connection.node);
+}
+
+/// Returns when the daemon's socket has ended.
+async fn forward_requests(
+    connection: &Connection,
+    mut daemon: impl AsyncReadRent,
+    mut node: Transport<CheckedWriter<'_>>,
+) -> io::Result<()> {
+    let Connection { shard, gate, .. } = connection;
+    let (mut blocks, mut is_node_open) = (BlockReader::new(), true);
+    while let Some(mut bytes) = blocks.next(&mut daemon, || gate.borrow().max_block_len()).await? {
+        if connection.daemon.is_ending() {
+            break;
+        }
+        shard.counters().requests.packed.add(blocks.last_packed_len());
+        shard.counters().requests.original.add(bytes.len());
+        let admitted = gate.borrow_mut().admit(&bytes, shard.is_stopping());
+        bytes.truncate(admitted.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?);
+        if is_node_open && let Err(error) = node.write_all(bytes).await.0 {
+            // A node that has closed may have said why, and the other direction passes that on.
+            if !connection.node.fd().is_some_and(socket::has_ended) {
+                return Err(error);
+            }
+            is_node_open = false;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `Ok` when the node has closed its socket, and all that it sent is written.
+async fn forward_replies(
+    connection: &Connection,
+    node: &mut Transport,
+    mut daemon: impl AsyncWriteRent,
+) -> io::Result<()> {
+    let counters = &connection.shard.counters().replies;
+    let fd = connection.daemon.fd().ok_or(io::ErrorKind::NotConnected)?;
+    let mut blocks = BlockWriter::new(Direction::Replies, fd);
+    let mut buffer = Vec::new();
+    let mut release_at = None;
+    loop {
+        let is_long = connection.gate.borrow().is_within_reply();
+        let size = if is_long { MAX_BLOCK_LEN } else { IDLE_BUFFER };
+        if buffer.capacity() != size {
+            buffer = Vec::with_capacity(size);
+        }
+        buffer.clear();
+        let mut reading = pin!(node.read(buffer));
+        let mut outcome = None;
+        if blocks.is_holding() {
+            let at = *release_at.get_or_insert_with(|| Instant::now() + MAX_HOLD);
+            outcome = monoio::time::timeout_at(at.into(), &mut reading).await.ok();
+            if outcome.is_none() {
+                blocks.release_held();
+                release_at = None;
+                // The read is in flight and must not be dropped, so a failure makes it fail too.
+                match blocks.write_to(&mut daemon).await {
+                    Ok(len) => _ = counters.packed.add(len),
+                    Err(_) => connection.reset(),
+                }
+            }
+        }
+        let (read, filled) = match outcome {
+            Some(outcome) => outcome,
+            None => reading.await,
+        };
+        buffer = filled;
+        let len = read?;
+        connection.observe_replies(&buffer[..len]);
+        counters.original.add(blocks.pack([&buffer[..len]].into_iter()));
+        if len == 0 {
+            blocks.release_held();
+        }
+        connection.is_writing_replies.set(true);
+        let written = blocks.write_to(&mut daemon).await?;
+        connection.is_writing_replies.set(false);
+        counters.packed.add(written);
+        release_at = release_at.filter(|_| written == 0);
+        if len == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Writes to the node's socket, but only while the daemon waits for the replies.
+///
+/// The write is a system call of its own. Through the ring it would start only after the thread's
+/// other tasks, and the daemon could give up in between.
+struct CheckedWriter<'a> {
+    connection: &'a Connection,
+}
+
+impl CheckedWriter<'_> {
+    async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        const FLAGS: libc::c_int = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+        let connection = self.connection;
+        let fd = connection.node.fd().ok_or(io::ErrorKind::NotConnected)?;
+        while connection.confirm_daemon_waits() {
+            match with_socket(fd, |socket| socket.send_with_flags(bytes, FLAGS)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => return sent,
+            }
+            // The other direction has borrowed the socket, so the wait uses a second descriptor.
+            let twin = TcpStream::from_std(with_socket(fd, |socket| socket.try_clone())?.into())?;
+            connection.is_waiting_for_node.set(true);
+            let waited = twin.writable(false).await;
+            connection.is_waiting_for_node.set(false);
+            socket::close(twin);
+            waited?;
+        }
+        Err(io::ErrorKind::ConnectionReset.into())
+    }
+}
+
+impl AsyncWriteRent for CheckedWriter<'_> {
+    async fn write<T: IoBuf>(&mut self, buffer: T) -> BufResult<usize, T> {
+        (self.send(bytes_of(&buffer)).await, buffer)
+    }
+
+    async fn writev<T: IoVecBuf>(&mut self, buffers: T) -> BufResult<usize, T> {
+        (Err(io::ErrorKind::Unsupported.into()), buffers)
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    async fn shutdown(&mut self) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
