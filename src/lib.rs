@@ -13,6 +13,7 @@
 //! * [`iggy_wire`] and [`pg_wire`]: the two protocols
 //! * [`ingest`]: the source contract and the sources
 //! * [`fanout`]: routing, admission, and one outstanding send per destination partition
+//! * [`pacing`]: how many bytes may be in flight to and from each cluster
 //! * [`commit`]: the ack barrier, group commit and the retry policy
 //! * [`statefile`]: positions on disk
 //! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
@@ -49,6 +50,7 @@ pub mod loopback;
 #[cfg(test)]
 #[path = "../tests/support/manual.rs"]
 mod manual;
+mod pacing;
 pub mod pg_wire;
 mod plugin_abi;
 pub mod sabotage;

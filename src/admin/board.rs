@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use super::STUCK_AFTER;
+use super::bottleneck::FullLink;
 use super::derive::Deriver;
 use super::group::Share;
 use super::ledger::{Change, Rates, Totals};
@@ -15,6 +16,7 @@ use super::member_report::member_report;
 use super::reloads::Reloads;
 use super::requests::RequestCounts;
 use super::runtime::RuntimeApi;
+use super::traffic::ClusterTrafficReport;
 use crate::batch::SourceKey;
 use crate::config::{
     Capabilities, Config, MirrorPlan, Partitions, RefusedSource, RouteTransform, RoutedPlan,
@@ -155,6 +157,8 @@ pub(crate) struct Overview {
     pub shards: Vec<ShardView>,
     /// The configured sources in their order, then any other that reported.
     pub sources: Vec<SourceOverview>,
+    /// The clusters that the daemon has been connected to.
+    pub clusters: Vec<ClusterTrafficReport>,
     /// Set with `[coordination]`.
     pub group: Option<Arc<GroupStatus>>,
 }
@@ -207,6 +211,8 @@ pub(crate) struct SourceOverview {
     pub lag: LagFigures,
     pub feed_lags: Vec<LagFigures>,
     pub bottleneck: Option<Bottleneck>,
+    /// Set if the bottleneck is a link.
+    pub full_link: Option<FullLink>,
     pub unstarted: UnstartedLag,
     /// They never fall. See [`SourceOverview::reported_totals`].
     pub totals: Totals,

@@ -1,24 +1,66 @@
 //! The bottleneck of a mirror, in `/status` and `/metrics`.
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::board::Overview;
+use super::board::{ConfiguredSource, Overview, SourceOverview};
 use super::metrics::Out;
+use super::traffic::ClusterTrafficReport;
 use crate::status::bottleneck::Bottleneck;
 
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(super) struct BottleneckReport {
     reason: &'static str,
-    detail: &'static str,
+    detail: String,
     advice: &'static str,
+    /// For a full link: the measured bytes on the wire, of all sources that use the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link_bytes_per_second: Option<f64>,
 }
 
-impl From<Bottleneck> for BottleneckReport {
-    fn from(bottleneck: Bottleneck) -> BottleneckReport {
-        let (detail, advice) = bottleneck.words();
-        BottleneckReport { reason: bottleneck.reason(), detail, advice }
+impl BottleneckReport {
+    pub fn of(source: &SourceOverview) -> Option<BottleneckReport> {
+        let bottleneck = source.bottleneck?;
+        let (seen, advice) = bottleneck.words();
+        let detail = match &source.full_link {
+            Some(FullLink { cluster, bytes_per_second }) => {
+                let megabits = bytes_per_second * 8e-6;
+                format!("{seen}: it carries {megabits:.1} Mbit/s for the cluster {cluster}")
+            }
+            None => seen.to_owned(),
+        };
+        let link_bytes_per_second = source.full_link.as_ref().map(|link| link.bytes_per_second);
+        Some(BottleneckReport {
+            reason: bottleneck.reason(),
+            detail,
+            advice,
+            link_bytes_per_second,
+        })
+    }
+}
+
+/// The link that is a source's bottleneck, and its measured rate.
+#[derive(Clone, Debug)]
+pub(crate) struct FullLink {
+    cluster: Arc<str>,
+    bytes_per_second: f64,
+}
+
+impl FullLink {
+    pub(super) fn of(
+        source: &SourceOverview,
+        clusters: &[ClusterTrafficReport],
+    ) -> Option<FullLink> {
+        let traffic = |key: &str| clusters.iter().find(|cluster| *cluster.key == *key);
+        let ConfiguredSource { from, to, .. } = &source.info;
+        let (cluster, bytes_per_second) = match source.bottleneck? {
+            Bottleneck::LinkFromUpstream => (from, traffic(from)?.received_bytes_per_second),
+            Bottleneck::LinkToDestination => (to, traffic(to)?.sent_bytes_per_second),
+            _ => return None,
+        };
+        Some(FullLink { cluster: cluster.clone(), bytes_per_second })
     }
 }
 

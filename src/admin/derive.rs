@@ -9,9 +9,11 @@ use std::sync::Arc;
 use super::board::{
     ConfiguredSource, Daemon, FeedView, Overview, RoutedView, ShardView, SourceOverview,
 };
+use super::bottleneck::FullLink;
 use super::group::Share;
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use super::snapshots::BlockedSince;
+use super::traffic::TrafficRates;
 use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
@@ -36,6 +38,7 @@ pub(super) struct Deriver {
     /// continues its counters. A partition of a shared source is forgotten when it leaves.
     feeds: HashMap<FeedKey, FeedMemory>,
     routed: HashMap<SourceKey, RoutedMemory>,
+    traffic: TrafficRates,
     group: Option<Arc<GroupStatus>>,
     /// By source.
     shares: BTreeMap<String, Share>,
@@ -82,6 +85,7 @@ impl Deriver {
             sources: HashMap::new(),
             feeds: HashMap::new(),
             routed: HashMap::new(),
+            traffic: TrafficRates::default(),
             group: None,
             shares: BTreeMap::new(),
         }
@@ -90,9 +94,11 @@ impl Deriver {
     pub(super) fn derive(
         &mut self,
         now: Now,
-        statuses: Vec<ShardStatus>,
+        mut statuses: Vec<ShardStatus>,
         findings: Vec<SourceFinding>,
     ) -> Overview {
+        let traffic = statuses.first_mut().map(|first| std::mem::take(&mut first.traffic));
+        let clusters = self.traffic.reports(now.mono, traffic.unwrap_or_default());
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
@@ -135,6 +141,7 @@ impl Deriver {
             let readiness = all_readiness.iter().filter(|it| it.0 == source.info.key);
             source.readiness = readiness.max_by_key(|it| it.1).map(|it| it.2.clone());
             self.derive_source(now, source);
+            source.full_link = FullLink::of(source, &clusters);
             let is_complete = has_all_topics(source);
             source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
             let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
@@ -150,7 +157,7 @@ impl Deriver {
             source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
         }
         let (info, group) = (self.info.clone(), self.group.clone());
-        Overview { info, shards: shards.into_values().collect(), sources, group }
+        Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
     }
 
     pub(super) fn set_group(&mut self, group: Arc<GroupStatus>) {
@@ -321,6 +328,7 @@ impl SourceList {
             lag: LagFigures::default(),
             feed_lags: Vec::new(),
             bottleneck: None,
+            full_link: None,
             unstarted: UnstartedLag::default(),
             totals: Totals::default(),
             share: None,

@@ -12,7 +12,7 @@ use super::fixture::{at, capture, condition, info_of, running, shard};
 use super::{Daemon, Exposition, ProcessUsage, TextFormat};
 use crate::config::TableName;
 use crate::manual;
-use crate::shard::snapshot::FileStatus;
+use crate::shard::snapshot::{FileStatus, ShardStatus};
 use crate::status::Status;
 use crate::status::lag::LagFigures;
 use crate::status::offsets::OffsetFigures;
@@ -24,7 +24,9 @@ fn full_scrape() -> String {
     daemon.requests.insert("hooks".into(), Arc::default());
     let mut snapshot = shard(0, 3, vec![running("orders", 0, 1)]);
     snapshot.captures.push(capture("shop", condition(Status::Degraded, "circuit_open", 3)));
-    let mut view = Deriver::new(daemon).derive(at(6), vec![snapshot.into()], Vec::new());
+    let mut status = ShardStatus::from(snapshot);
+    status.traffic.insert("east".into(), Default::default());
+    let mut view = Deriver::new(daemon).derive(at(6), vec![status], Vec::new());
     view.group = Some(Arc::default());
 
     let (mirror, time) = (&mut view.sources[0], Some(Duration::ZERO));

@@ -1,9 +1,9 @@
 //! `/metrics`: an [`Overview`] in the Prometheus and OpenMetrics text formats.
 //!
-//! Labels are `source` or `connector_key`, `shard`, `status`, `reason` and `action` only, so the
-//! number of series follows the configuration and never the number of streams, topics or
-//! partitions. Counters are derived so that they never fall while the process lives. The help texts
-//! are also the tables of `docs/reference/metrics.md`.
+//! Labels are `source` or `connector_key`, `cluster`, `shard`, `status`, `reason` and `action`
+//! only, so the number of series follows the configuration and never the number of streams, topics
+//! or partitions. Counters are derived so that they never fall while the process lives. The help
+//! texts are also the tables of `docs/reference/metrics.md`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -105,6 +105,7 @@ impl Collector for Exposition {
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, &mut out)?;
         super::bottleneck::encode(&self.view, &mut out)?;
+        super::traffic::encode(&self.view.clusters, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::metrics::encode(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;

@@ -37,6 +37,7 @@ mod server;
 pub(crate) mod snapshot_request;
 mod snapshots;
 pub(crate) mod tls;
+mod traffic;
 
 pub use crate::compat::paths::admin::*;
 pub(crate) use board::Daemon;

@@ -18,6 +18,7 @@ use super::ledger::{Change, Rates};
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
 use super::routed_report::{CaptureReport, RoutedReport};
+use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
@@ -37,6 +38,8 @@ pub struct StatusReport {
     daemon: DaemonReport,
     shards: Vec<ShardReport>,
     sources: Vec<SourceReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    clusters: Vec<ClusterTrafficReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<Arc<GroupStatus>>,
 }
@@ -235,6 +238,7 @@ pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
         },
         shards: view.shards.iter().map(|shard| shard_report(shard, now)).collect(),
         sources: view.sources.iter().map(with_group).collect(),
+        clusters: view.clusters.clone(),
         group: view.group.clone(),
     }
 }
@@ -327,7 +331,7 @@ pub(super) fn source_report_with(
         totals: totals_report(source),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
         readiness: source.readiness.as_ref().map(ReadinessReport::from),
-        bottleneck: source.bottleneck.map(BottleneckReport::from),
+        bottleneck: BottleneckReport::of(source),
         group: None,
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),

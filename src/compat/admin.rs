@@ -257,12 +257,14 @@ impl From<&View> for Overview {
                 unstarted: Default::default(),
                 feed_lags: Default::default(),
                 bottleneck: None,
+                full_link: None,
                 totals,
                 share: None,
                 history,
             }
         });
         let info = Arc::new((&*view.info).into());
-        Overview { info, shards: view.shards.clone(), sources: sources.collect(), group: None }
+        let (shards, sources) = (view.shards.clone(), sources.collect());
+        Overview { info, shards, sources, clusters: Vec::new(), group: None }
     }
 }

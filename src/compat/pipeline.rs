@@ -63,7 +63,7 @@ impl Conns {
         waiter: Waiter,
         out: &mut Vec<Command>,
     ) {
-        commands(out, |out| self.send_request(conn, request, reply_limit, waiter, out));
+        commands(out, |out| _ = self.send_request(conn, request, reply_limit, waiter, out));
     }
 }
 

@@ -131,6 +131,7 @@ impl From<ShardMessage> for FromShard {
             ShardMessage::Removed(_) | ShardMessage::Save(_) | ShardMessage::Released(_) => {
                 unreachable!("`ToShard` can neither remove nor share a source")
             }
+            ShardMessage::Transfers(_) => unreachable!("only the daemon paces a pipeline"),
             ShardMessage::Ended(result) => FromShard::Ended(result),
         }
     }

@@ -27,6 +27,7 @@ pub(crate) mod large_slot;
 mod machine;
 pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
+pub(crate) mod paths;
 mod pauses;
 pub(crate) mod placement;
 mod policies;
@@ -56,6 +57,7 @@ use self::commands::AdminCommands;
 use self::discovery::Destinations;
 use self::group::{Group, PublishGroup};
 use self::large_slot::LargeSlot;
+use self::paths::PathControllers;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
 use self::reload::{ReloadOptions, SharedWorkers};
 use self::requests::Requests;
@@ -83,6 +85,7 @@ use crate::shard::pin::PinError;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::StateFiles;
 use crate::status::advice::Advisor;
+use crate::status::traffic::TrafficByCluster;
 use crate::workers::Workers;
 
 /// Capacity of the mailbox that all shards write to.
@@ -194,6 +197,8 @@ pub(crate) fn run(
             state_dir,
             faults: options.faults,
             resolver: Resolver::new(resolver.clone())?,
+            paths: RefCell::new(PathControllers::new(shards.count())),
+            traffic: RefCell::default(),
             shards,
             group,
             mirrors: RefCell::default(),
@@ -216,9 +221,7 @@ pub(crate) fn run(
             receiver.handle_message(shard, message);
             true
         }));
-        for waker in options.stop {
-            monoio::spawn(await_stop(control.clone(), waker));
-        }
+        options.stop.into_iter().for_each(|waker| stop_on(control.clone(), waker));
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
@@ -247,13 +250,16 @@ fn remove_spills(dir: &StateDir) {
     }
 }
 
-async fn await_stop(control: Rc<Control>, waker: StopWaker) {
-    if let Ok(mut listener) = Listener::new(waker)
-        && listener.heard().await
-    {
-        tracing::info!("asked to stop");
-        control.drain();
-    }
+/// Begins an orderly stop when `waker` is signalled.
+fn stop_on(control: Rc<Control>, waker: StopWaker) {
+    monoio::spawn(async move {
+        if let Ok(mut listener) = Listener::new(waker)
+            && listener.heard().await
+        {
+            tracing::info!("asked to stop");
+            control.drain();
+        }
+    });
 }
 
 /// State of the control thread, shared by its tasks.
@@ -264,6 +270,9 @@ struct Control {
     faults: FileFaults,
     resolver: Rc<Resolver>,
     shards: ShardSet,
+    paths: RefCell<PathControllers>,
+    /// The bytes of all threads since the start.
+    traffic: RefCell<TrafficByCluster>,
     /// `None` without `[coordination]`.
     group: Option<Group>,
     mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
@@ -305,6 +314,7 @@ impl Control {
         let mut late: Option<Vec<u16>> = None;
         loop {
             let has_backlog = self.shards.flush();
+            self.resolver.traffic().drain_into(&mut self.traffic.borrow_mut());
             let now = Instant::now();
             if self.publisher.borrow_mut().poll_due(now) {
                 self.publish();
@@ -360,6 +370,9 @@ impl Control {
     fn publish(&self) {
         let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
         self.commands.hide_ended_pauses(&mut statuses, now);
+        if let Some(first) = statuses.first_mut() {
+            first.traffic = self.traffic.borrow().clone();
+        }
         let mut findings = self.own_findings();
         self.group.iter().for_each(|group| group.weigh(self, &statuses, &findings));
         findings.extend(self.group.iter().flat_map(|group| group.publish(self)));
@@ -422,6 +435,12 @@ impl Control {
                 }
             }
             ShardMessage::Pipeline(message) => self.handle_pipeline_message(shard, message),
+            ShardMessage::Transfers(transfers) => {
+                let (path, report) = *transfers;
+                let now = self.clock.now().mono;
+                let grants = self.paths.borrow_mut().handle_report(now, shard, &path, report);
+                (0..).zip(grants).for_each(|(shard, grant)| self.shards.send(shard, grant));
+            }
             ShardMessage::Removed(removed) => {
                 self.feeds.borrow_mut().retain(|id, _| !removed.feeds.contains(id));
                 self.shards.handle_removed(shard, &removed.source);

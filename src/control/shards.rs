@@ -59,8 +59,14 @@ impl ShardSet {
                 post: to_control.clone(),
             };
             let pipeline = PipelineConfig { shard, buffer_limit, seed: fastrand::u64(..) };
+            // A broker in the shard's own thread has no link that pacing could protect.
+            let paced_shards = options.in_process.is_none().then(|| options.sizing.shards());
+            let make = move || match paced_shards {
+                Some(shards) => Pipeline::paced(pipeline, shards),
+                None => Pipeline::new(pipeline),
+            };
             // The thread is not joined: its last message reports that it has ended.
-            drop(start_thread(start, move || Pipeline::new(pipeline))?);
+            drop(start_thread(start, make)?);
             let backlog = VecDeque::new();
             shards.push(Shard { sender, backlog, status: None, drained: false, ended: false });
         }

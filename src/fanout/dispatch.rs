@@ -140,6 +140,11 @@ impl Writer {
         self.queue.bytes() as u64
     }
 
+    /// The bytes that wait to be sent, a refused batch included.
+    pub(crate) fn next_bytes(&self) -> u64 {
+        self.waiting() + self.again.as_ref().map_or(0, |batch| batch.len() as u64)
+    }
+
     fn has_queued(&self) -> bool {
         !self.queue.is_empty() || self.again.is_some()
     }

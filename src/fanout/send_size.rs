@@ -5,9 +5,10 @@
 //! replicas. The size is [`GAIN`] times the delay times the measured rate: a multiple of the
 //! bandwidth-delay product. Larger requests would gain little rate, and cost CPU time, because
 //! their bytes leave the caches before they are sent. Below [`CORE_RATE`] that time is free, so a
-//! lower rate does not reduce the size, unless a request would take too long.
+//! lower rate does not reduce the size.
 //!
-//! The size is a limit. A request carries the backlog up to it, and never waits for more.
+//! The size is a limit. A request carries the backlog up to it, and never waits for more. On a
+//! limited link, the budget of [`crate::pacing`] sets a lower limit.
 
 use std::time::Duration;
 
@@ -19,8 +20,6 @@ pub(crate) const SMALL: u64 = 64 << 10;
 const GAIN: u32 = 4;
 /// The bytes per microsecond that keep a core busy, roughly.
 const CORE_RATE: u64 = 1_000;
-/// The limit on a request's transfer time, which keeps it far below any timeout.
-const LONGEST_TRANSFER: Duration = Duration::from_secs(1);
 /// The delay is the minimum of this many recent samples, which filters out scheduling noise.
 const SAMPLES: usize = 8;
 /// While all requests are large, a small one follows after this many delays, or after
@@ -97,7 +96,6 @@ impl SendSize {
             u64::try_from(bytes).unwrap_or(u64::MAX)
         };
         let wanted = moved_in(delay * GAIN).max(size_for(delay));
-        let wanted = wanted.min(moved_in(delay + LONGEST_TRANSFER)).max(LEAST);
         // A decrease is applied by half, because one slow or short request may be an outlier.
         self.bytes = wanted.max(self.bytes.midpoint(wanted));
     }
@@ -183,12 +181,6 @@ mod tests {
         assert_eq!(size.bytes(), LEAST);
         drain(&mut size, path, 20);
         assert_eq!(size.bytes(), MOST / 2);
-    }
-
-    #[test]
-    fn a_narrow_path_gets_requests_that_end_in_time() {
-        let (size, _) = settled(Path(500_000, 5));
-        assert!(size.bytes().abs_diff(5_000_000) < 10_000, "one second of transfer: {size:?}");
     }
 
     #[test]

@@ -94,6 +94,8 @@ pub struct Reader {
     /// See [`Reader::keep_partial_records`].
     keeps_partial: bool,
     per_message: u64,
+    /// The mean bytes of a message in the latest reply that had any.
+    latest_per_message: u64,
     record: RecordSize,
     count: u32,
     /// The last reply brought nothing.
@@ -133,6 +135,7 @@ impl Reader {
             limits_bytes: false,
             keeps_partial: false,
             per_message: SIZE_GUESS,
+            latest_per_message: SIZE_GUESS,
             record: RecordSize::default(),
             count: 1,
             was_empty: false,
@@ -344,6 +347,19 @@ impl Reader {
         self.per_message
     }
 
+    /// The likely bytes of one message. [`Reader::message_size`] errs on the high side instead.
+    pub(crate) fn likely_message_size(&self) -> u64 {
+        self.latest_per_message
+    }
+
+    /// The most messages that are likely to fit into `bytes`, and at least one. They end with a
+    /// record, unless not even one record fits and `may_cut` allows a part of it.
+    pub(crate) fn count_within(&self, bytes: u64, may_cut: bool) -> u64 {
+        let count = (bytes / self.latest_per_message).clamp(1, u64::from(COUNT_MOST));
+        let whole = self.record.round(count);
+        if may_cut { whole.min(count) } else { whole }
+    }
+
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
         self.asked = Some(ask);
@@ -420,10 +436,11 @@ impl Reader {
         }
     }
 
-    /// Sizes a poll that reads about `size` bytes ahead of the cursor. Returns the number of new
-    /// messages, and the bytes to reserve for them and the one before them, which it reads too.
-    pub(crate) fn range_size(&self, size: u64) -> (u32, u64) {
-        let count = self.whole_records(size).0.clamp(1, u64::from(COUNT_MOST - 1));
+    /// Sizes a poll that reads about `size` bytes and at most `most` messages ahead of the cursor.
+    /// Returns the number of new messages, and the bytes to reserve for them and the one before
+    /// them, which it reads too.
+    pub(crate) fn range_size(&self, size: u64, most: u64) -> (u32, u64) {
+        let count = self.whole_records(size).0.min(most).clamp(1, u64::from(COUNT_MOST - 1));
         (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
     }
 
@@ -452,7 +469,8 @@ impl Reader {
         self.was_empty || self.is_idle()
     }
 
-    fn must_prove(&self, now: Millis) -> bool {
+    /// Whether the next poll repeats the last message that was read, to prove the history.
+    pub(crate) fn must_prove(&self, now: Millis) -> bool {
         let stalled = now.since(self.replied_at) > STALL;
         (self.prove || stalled) && self.last.is_some() && self.cursor > 0
     }
@@ -553,6 +571,7 @@ impl Reader {
 
     fn learn(&mut self, messages: u32, size: u64) {
         let seen = size.div_ceil(u64::from(messages.max(1)));
+        self.latest_per_message = seen.max(1);
         // The estimate rises at once and falls slowly, because too low a value costs a connection.
         self.per_message = if seen >= self.per_message {
             seen + seen / 4

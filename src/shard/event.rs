@@ -17,6 +17,7 @@ use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres_cdc::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::pacing::{Grant, PathKey, TransferReport};
 use crate::shard::admin_command::{Abandon, Answer, SnapshotOrder};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::leaving::Removed;
@@ -39,6 +40,8 @@ pub(crate) enum Input {
     Worker(FeedId, WorkerEvent),
     Mirror(FeedId, MirrorEvent),
     Snapshot(SnapshotOrder),
+    /// The shard's new part of a path's budget.
+    Grant(Box<(PathKey, Grant)>),
     /// Drain this source for at most this long, then forget it. Nothing for it may follow until
     /// [`Output::Removed`].
     Remove(SourceKey, Duration),
@@ -58,6 +61,8 @@ pub(crate) enum Output {
     /// [`Input::Scanned`]. It only saves time: a feed scans a reply that comes without one.
     Scan(ConnId),
     Worker(FeedId, WorkerRequest),
+    /// For the controller of a path, which may answer with [`Input::Grant`].
+    Transfers(Box<(PathKey, TransferReport)>),
     /// The source may now start again from its files.
     Removed(Removed),
     /// The feed is gone, and its last save has ended.

@@ -22,6 +22,7 @@ use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_mailbox::*;
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerRequest;
+use crate::pacing::{PathKey, TransferReport};
 use crate::statefile::store::SaveError;
 
 /// Hands a source's request to its worker thread, and neither blocks nor locks.
@@ -53,6 +54,8 @@ pub(crate) enum ShardMessage {
     Pipeline(ToControl),
     /// Dropped when the mailbox is full.
     Status(Box<ShardStatus>),
+    /// For the controller of a path.
+    Transfers(Box<(PathKey, TransferReport)>),
     /// The source has no feed, connection or save on the shard any more.
     Removed(Removed),
     /// A shared source saves its state.

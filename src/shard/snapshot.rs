@@ -26,6 +26,7 @@ use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
+use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
 use crate::time::Millis;
 
@@ -44,12 +45,23 @@ pub(crate) struct ShardStatus {
     /// From the driver to the pipeline, which turns it into `bottlenecks`.
     pub usage: Usage,
     pub bottlenecks: Vec<(SourceKey, Bottleneck)>,
+    /// The traffic of the whole daemon. The control thread adds it to the first shard's status.
+    pub traffic: TrafficByCluster,
 }
 
 impl ShardStatus {
     pub fn new(shard: ShardSnapshot) -> ShardStatus {
-        let (offsets, routed, lag_times, lags, unstarted, usage, bottlenecks) = Default::default();
-        ShardStatus { shard, offsets, routed, lag_times, lags, unstarted, usage, bottlenecks }
+        ShardStatus {
+            shard,
+            offsets: OffsetStatus::default(),
+            routed: Vec::new(),
+            lag_times: LagTimes::default(),
+            lags: HashMap::new(),
+            unstarted: HashMap::new(),
+            usage: Usage::default(),
+            bottlenecks: Vec::new(),
+            traffic: TrafficByCluster::new(),
+        }
     }
 }
 

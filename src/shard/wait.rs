@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::event::{ConnError, ConnId, Failure, Ticket};
 use crate::batch::TopicName;
+use crate::pacing::TcpRoundTrip;
 
 /// What the server of a connection can do beyond plain requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,4 +61,8 @@ pub(crate) enum ConnEvent {
     Waited(WaitId, Waited),
     /// Precedes the refusal of a send or a poll whose partition's primary cannot be reached.
     NoPrimary(Ticket, ConnError),
+    /// The header of a long reply has arrived.
+    ReplyBegun(Ticket),
+    /// Precedes a reply on a connection that has just carried a long request.
+    RoundTrip(ConnId, TcpRoundTrip),
 }

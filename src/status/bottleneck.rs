@@ -5,10 +5,16 @@ use std::time::Duration;
 /// From this round trip on, a path counts as long.
 pub(crate) const LONG_PATH: Duration = Duration::from_millis(5);
 
+const FULL_LINK_ADVICE: &str = "if the cluster has no `gateway` yet, run `tidegate gateway` beside \
+     it, which compresses the messages; otherwise only a faster link helps. To leave more of the \
+     link to others, set `max_bytes_per_second`";
+
 /// In the order in which a source's shards take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Bottleneck {
     Cpu,
+    LinkFromUpstream,
+    LinkToDestination,
     Memory,
     LossFromUpstream,
     LossToDestination,
@@ -21,11 +27,13 @@ pub(crate) enum Bottleneck {
 
 impl Bottleneck {
     /// The values of [`Bottleneck::reason`].
-    pub const REASONS: [&str; 6] = ["cpu", "memory", "loss", "window", "destination", "upstream"];
+    pub const REASONS: [&str; 7] =
+        ["cpu", "link", "memory", "loss", "window", "destination", "upstream"];
 
     pub fn reason(self) -> &'static str {
         match self {
             Self::Cpu => "cpu",
+            Self::LinkFromUpstream | Self::LinkToDestination => "link",
             Self::Memory => "memory",
             Self::LossFromUpstream | Self::LossToDestination => "loss",
             Self::Connections | Self::ReceiveWindow | Self::SendBuffer => "window",
@@ -42,6 +50,8 @@ impl Bottleneck {
                 "raise `shards` in [daemon] if the source has several partitions, and give the \
                  daemon's host a CPU for each shard",
             ),
+            Self::LinkFromUpstream => ("the link from upstream is full", FULL_LINK_ADVICE),
+            Self::LinkToDestination => ("the link to the destination is full", FULL_LINK_ADVICE),
             Self::Memory => {
                 ("the feeds wait for buffers", "raise `max_buffered_bytes` in [daemon]")
             }

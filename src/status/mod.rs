@@ -12,6 +12,7 @@ pub(crate) mod reason;
 pub(crate) mod reload;
 mod remedies;
 pub(crate) mod snapshots;
+pub(crate) mod traffic;
 
 use self::reason::Reason;
 use crate::time::Now;

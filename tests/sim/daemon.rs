@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::Config;
+use crate::control::paths::PathControllers;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres_cdc::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
@@ -47,6 +48,7 @@ pub struct Daemon {
     pub plan: Arc<Config>,
     pub shards: Vec<Shard>,
     pub control: Control,
+    paths: PathControllers,
     pub wires: Wires,
     /// For the sync of consumer offsets, which takes them.
     pub offset_events: Vec<Event>,
@@ -62,7 +64,7 @@ impl Daemon {
             let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
             let config = PipelineConfig { shard: number, buffer_limit, seed };
             Shard {
-                pipeline: Pipeline::new(config),
+                pipeline: Pipeline::paced(config, shards),
                 has_turned: false,
                 memory: Memory::default(),
                 queue: EventQueue::default(),
@@ -79,6 +81,7 @@ impl Daemon {
             plan,
             shards: all,
             control,
+            paths: PathControllers::new(shards),
             wires: Wires::default(),
             offset_events: Vec::new(),
             worker_requests: Vec::new(),
@@ -197,6 +200,12 @@ impl Daemon {
             }
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
             Output::Scan(_) => {}
+            Output::Transfers(transfers) => {
+                let (path, report) = *transfers;
+                let now = world.agenda.clock().mono;
+                let grants = self.paths.handle_report(now, number, &path, report);
+                self.shards.iter().zip(grants).for_each(|(shard, grant)| shard.push(world, grant));
+            }
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {
                 let again = shard.remover.reload(removed, number, world).into_iter();

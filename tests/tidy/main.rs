@@ -108,7 +108,7 @@ fn every_file_says_briefly_what_it_is() {
 
 #[test]
 fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
-    const PURE: [&str; 19] = [
+    const PURE: [&str; 21] = [
         "src/batch.rs",
         "src/time",
         "src/iggy_wire/",
@@ -116,6 +116,8 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "src/ingest/",
         "src/fanout/",
         "src/commit/",
+        "src/pacing/",
+        "src/control/paths.rs",
         "src/statefile/",
         "src/shard/client/",
         "src/shard/pipeline",

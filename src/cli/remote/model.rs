@@ -48,7 +48,19 @@ pub(super) struct Report {
     pub daemon: Daemon,
     pub shards: Vec<Shard>,
     pub sources: Vec<Source>,
+    #[serde(default)]
+    pub clusters: Vec<ClusterTraffic>,
     pub group: Option<Group>,
+}
+
+/// The bytes that the daemon has exchanged with one cluster.
+#[derive(Debug, Deserialize)]
+pub(super) struct ClusterTraffic {
+    pub key: Text,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    pub sent_bytes_per_second: f64,
+    pub received_bytes_per_second: f64,
 }
 
 #[derive(Debug, Deserialize)]

@@ -113,6 +113,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
     let omitted = omitted.filter(|count| *count > 0);
     blocks
         .extend(omitted.map(|it| format!("{it} more partitions are listed only by their owners")));
+    blocks.extend(block(tables::traffic(status)));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
     let problems = sources.iter().flat_map(|source| tables::problems(status, source));

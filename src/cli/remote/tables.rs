@@ -70,6 +70,21 @@ pub(super) fn backlogs(sources: &[Source]) -> Table {
     Table { head, rows: rows.map(Iterator::collect).collect() }
 }
 
+/// The bytes on the wire since the daemon started, and their current rates.
+pub(super) fn traffic(report: &Report) -> Table {
+    let per_second = |bytes: f64| format!("{}/s", HumanBytes(bytes as u64));
+    let rows = report.clusters.iter().map(|cluster| {
+        vec![
+            cluster.key.to_string(),
+            HumanBytes(cluster.sent_bytes).to_string(),
+            HumanBytes(cluster.received_bytes).to_string(),
+            per_second(cluster.sent_bytes_per_second),
+            per_second(cluster.received_bytes_per_second),
+        ]
+    });
+    Table { head: &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING"], rows: rows.collect() }
+}
+
 /// The age, the size, the ETA and the retention headroom.
 fn cells(it: &Backlog) -> [String; 4] {
     let time = |seconds: Option<f64>| Duration::try_from_secs_f64(seconds?.ceil()).ok().map(span);

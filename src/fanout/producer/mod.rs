@@ -386,6 +386,11 @@ impl Producer {
         self.queues.bounds = bounds;
     }
 
+    /// See [`PartitionQueues::ready_queues`].
+    pub(crate) fn ready_queues(&self, most: usize) -> usize {
+        self.queues.ready_queues(most)
+    }
+
     /// How many batches may have a send outstanding.
     pub(crate) fn window(&self) -> usize {
         self.plan.max_in_flight_batches as usize * self.queues.bounds.window_factor

@@ -393,6 +393,12 @@ impl PartitionQueues {
         batches.collect::<BTreeSet<_>>().len()
     }
 
+    /// The number of queues that could send now, counted up to `most`.
+    pub(crate) fn ready_queues(&self, most: usize) -> usize {
+        let free = self.options.concurrent.saturating_sub(self.outstanding);
+        self.scheduler.ready().take(most.min(free)).count()
+    }
+
     /// The number of outstanding sends.
     pub fn outstanding(&self) -> usize {
         self.outstanding

@@ -64,6 +64,17 @@ const SMALL_REPLY: u32 = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SocketId(u64);
 
+/// What the kernel has moved on a socket, which the host's reads and writes do not show.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SocketProgress {
+    /// When the peer last acknowledged more bytes, if it has since the previous report.
+    pub acked_at: Option<Millis>,
+    /// Those bytes were not written before this time.
+    pub unacked_since: Millis,
+    /// When more bytes last arrived. TLS and a gateway hold them back until a block is complete.
+    pub received_at: Option<Millis>,
+}
+
 /// What the client asks of its host.
 #[derive(Debug)]
 pub(crate) enum Output {
@@ -333,6 +344,10 @@ impl Client {
     /// Some bytes of a body have arrived.
     pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
         self.pool.handle_progress(now, socket);
+    }
+
+    pub fn handle_kernel_progress(&mut self, socket: SocketId, progress: SocketProgress) {
+        self.pool.handle_kernel_progress(socket, progress);
     }
 
     pub fn handle_body(&mut self, now: Millis, socket: SocketId, body: Bytes) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::dial::{Dial, Handshake};
 use super::login::{Login, Verdict};
 use super::socket::{Announced, Answer, Flight, Owner, Socket};
-use super::{Body, Output, SMALL_REPLY, SocketId};
+use super::{Body, Output, SMALL_REPLY, SocketId, SocketProgress};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
@@ -25,6 +25,9 @@ use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{ConnError, Event, Failure, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
+
+/// A longer reply does not arrive in one piece, so its beginning is reported by itself.
+const LONG_REPLY: usize = 4096;
 
 pub(super) enum Notice {
     /// A socket has passed its handshake.
@@ -266,7 +269,12 @@ impl Pool {
         };
         let (size, len) = (reply.size, reply.size as usize - HEADER_LEN);
         match open.handle_header(now, reply, Mark::of(header)) {
-            Announced::Reply => return Body::Read(len),
+            Announced::Reply => {
+                if let Some(ticket) = (len > LONG_REPLY).then(|| open.incoming_call()).flatten() {
+                    self.outputs.push_back(Output::ConnEvent(ConnEvent::ReplyBegun(ticket)));
+                }
+                return Body::Read(len);
+            }
             Announced::Start(most) => {
                 let read = len.min(most as usize);
                 return Body::Start { read, discard: len - read };
@@ -287,6 +295,12 @@ impl Pool {
     pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
         if let Some(open) = self.sockets.get_mut(&socket) {
             open.handle_progress(now);
+        }
+    }
+
+    pub fn handle_kernel_progress(&mut self, socket: SocketId, progress: SocketProgress) {
+        if let Some(open) = self.sockets.get_mut(&socket) {
+            open.handle_kernel_progress(progress);
         }
     }
 

@@ -2,9 +2,10 @@
 //!
 //! Deadlines measure silence. Replies share the socket, so a byte of any reply restarts the timers
 //! of reads and pings, until a later request has been answered; from then on only their own bytes
-//! count. For a send, only its own bytes ever count. A read that times out triggers a ping; a send
-//! that times out ends the socket. So does a read whose reply stops halfway: no other reply can
-//! arrive, and its buffer must be freed before the request returns its reservation.
+//! count. For a send, only its own bytes ever count, until the peer's TCP has acknowledged the
+//! last of them. A read that times out triggers a ping; a send that times out ends the socket. So
+//! does a read whose reply stops halfway: no other reply can arrive, and its buffer must be freed
+//! before the request returns its reservation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::IDLE_PING;
 use super::routes::Partition;
+use super::{IDLE_PING, SocketProgress};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
@@ -46,6 +47,8 @@ pub(super) struct Flight {
     reply_limit: u32,
     timeout: Duration,
     stage: Stage,
+    /// When its latest bytes were handed to the kernel.
+    written_at: Millis,
     /// A later read or ping was answered before this one: it is not queued behind others.
     overtaken: bool,
     /// Its reply was announced, and a buffer of that size is being filled.
@@ -124,6 +127,7 @@ impl Flight {
             reply_limit: limit,
             timeout,
             stage: Stage::Queued,
+            written_at: Millis(0),
             overtaken: false,
             arriving: false,
             resend: None,
@@ -199,7 +203,36 @@ impl Socket {
         (self.wrote_at, self.is_writing) = (now, !is_whole);
         let Some(flight) = self.flights.get_mut(&number) else { return };
         flight.stage = if is_whole { Stage::Waiting(now) } else { Stage::Writing(now) };
+        flight.written_at = now;
         self.watch_at = self.watch_at.min(now + flight.timeout);
+    }
+
+    /// Restarts the timers of the requests whose bytes the kernel has moved.
+    pub fn handle_kernel_progress(&mut self, progress: SocketProgress) {
+        if let Some(at) = progress.received_at.filter(|at| *at > self.heard_at) {
+            self.handle_progress(at);
+        }
+        let Some(acked_at) = progress.acked_at else { return };
+        if self.is_writing {
+            self.wrote_at = self.wrote_at.max(acked_at);
+        }
+        for flight in self.flights.values_mut() {
+            match &mut flight.stage {
+                Stage::Writing(moved) => *moved = acked_at.max(*moved),
+                Stage::Waiting(moved) if flight.written_at >= progress.unacked_since => {
+                    *moved = acked_at.max(*moved);
+                }
+                Stage::Waiting(_) | Stage::Queued => {}
+            }
+        }
+    }
+
+    /// The call that the announced reply answers.
+    pub fn incoming_call(&self) -> Option<Ticket> {
+        match self.flights.get(&self.incoming.as_ref()?.0.request)?.owner {
+            Owner::Call(ticket) => Some(ticket),
+            _ => None,
+        }
     }
 
     /// A reply belongs to a request when its number and its kind of operation fit.
@@ -326,5 +359,45 @@ impl Overdue {
         }
         self.timed_out.push(flight.owner.clone());
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A socket whose kernel took a whole send at time 0.
+    fn socket_with_send() -> Socket {
+        let mut socket = Socket::new(Millis(0), "east:8090".into(), Dialect::V09);
+        let expect = Expect::Sent { partition: Some(0) };
+        socket.push(1, Flight::new(Owner::Call(Ticket(1)), expect, 1024, TIMEOUT));
+        socket.handle_written(Millis(0), 1, true);
+        socket
+    }
+
+    fn acked(at: u64, unacked_since: u64) -> SocketProgress {
+        let unacked_since = Millis(unacked_since);
+        SocketProgress { acked_at: Some(Millis(at)), unacked_since, received_at: None }
+    }
+
+    #[test]
+    fn a_send_times_out_only_after_the_peer_has_stopped_acknowledging_its_bytes() {
+        let mut socket = socket_with_send();
+        for now in [9_000, 18_000, 27_000] {
+            socket.handle_kernel_progress(acked(now, 0));
+            assert!(socket.handle_timeout(Millis(now + 9_000), TIMEOUT).timed_out.is_empty());
+        }
+        let overdue = socket.handle_timeout(Millis(37_000), TIMEOUT);
+        assert_eq!(overdue.cause, Some(ConnError::Silent(TIMEOUT)));
+    }
+
+    #[test]
+    fn the_acks_of_later_requests_do_not_hide_a_reply_that_never_comes() {
+        let mut socket = socket_with_send();
+        socket.handle_kernel_progress(acked(9_000, 500));
+        let overdue = socket.handle_timeout(Millis(10_000), TIMEOUT);
+        assert_eq!(overdue.timed_out, [Owner::Call(Ticket(1))]);
     }
 }

@@ -19,6 +19,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use super::dial::ConnTask;
 use super::frames::Frame;
 use super::log_limit::LogLimit;
+use super::meter::{METER_INTERVAL, SocketMeter};
 use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::{login, tcp, traffic};
@@ -27,14 +28,17 @@ use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 pub use crate::shard::client::IDLE_PING;
-use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId};
+use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId, SocketProgress};
 use crate::shard::event::{ConnError, ConnId, Event, Input, Ticket};
 use crate::shard::mirror::bottleneck::TcpCounters;
-use crate::shard::wait::WaitCommand;
+use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 
 /// How long the timer sleeps when nothing is due.
 const FAR: Duration = Duration::from_secs(3600);
+
+/// After a request of this size, TCP has measured the round trip often enough to report it.
+const LONG_REQUEST: usize = 4096;
 
 /// What a connection needs from its thread.
 pub struct Dial {
@@ -65,6 +69,8 @@ pub(super) struct Shared {
     /// When the timer wakes by itself, and how to wake it earlier.
     alarm_at: Cell<Millis>,
     timer: RefCell<Option<Waker>>,
+    /// When the timer reads the sockets' meters. It is unset while they are idle.
+    meter_at: Cell<Option<Millis>>,
     /// See [`crate::shard::event::Output::Scan`].
     pub(super) scans_polls: Cell<bool>,
     /// The bodies of answered queries, until they are taken. The client keeps only the latest.
@@ -80,6 +86,9 @@ pub(super) struct Socket {
     pub unsent: RefCell<VecDeque<Frame>>,
     /// The kernel's counters at the latest [`Conn::take_counters`].
     counted: Cell<TcpCounters>,
+    meter: RefCell<SocketMeter>,
+    /// A long request was written since the latest reply.
+    has_sent_long: Cell<bool>,
 }
 
 impl Dial {
@@ -108,6 +117,7 @@ impl Conn {
             start: Instant::now(),
             alarm_at: Cell::default(),
             timer: RefCell::default(),
+            meter_at: Cell::default(),
             scans_polls: Cell::default(),
             query_replies: RefCell::default(),
             strays: Cell::default(),
@@ -198,27 +208,79 @@ impl Shared {
     }
 
     fn is_alarm_late(&self, client: &Client) -> bool {
-        client.has_ended() || client.poll_timeout().is_some_and(|at| at < self.alarm_at.get())
+        client.has_ended() || self.next_alarm(client).is_some_and(|at| at < self.alarm_at.get())
+    }
+
+    fn next_alarm(&self, client: &Client) -> Option<Millis> {
+        client.poll_timeout().into_iter().chain(self.meter_at.get()).min()
+    }
+
+    /// A frame of this size passes the socket, so its meter has to be read soon.
+    pub(super) fn count_frame(&self, socket: &Socket, bytes: usize) {
+        socket.meter.borrow_mut().count_frame(bytes as u64);
+        if self.meter_at.get().is_none() {
+            self.meter_at.set(Some(self.now() + METER_INTERVAL));
+        }
+    }
+
+    /// Reports the socket's round trip before a reply, if a long request has measured it.
+    pub(super) fn report_round_trip(&self, socket: &Socket) {
+        let fd = socket.task.fd().filter(|_| socket.has_sent_long.take());
+        if let Some(round_trip) = fd.and_then(tcp::round_trip) {
+            let event = ConnEvent::RoundTrip(self.dial.conn, round_trip);
+            self.dial.events.push_input(Input::Conn(event));
+        }
+    }
+
+    /// Passes the socket's traffic on, and returns what has moved since the previous call.
+    pub(super) fn read_meter(&self, socket: &Socket) -> Option<SocketProgress> {
+        let mut meter = socket.meter.borrow_mut();
+        let counters = socket.task.fd().and_then(tcp::progress);
+        let progress = counters.map(|counters| meter.handle_counters(self.now(), counters));
+        meter.report(self.dial.resolver.traffic(), &self.dial.cluster.key);
+        progress
+    }
+
+    /// No deadline is checked before the client knows what the kernel has moved.
+    fn handle_alarm(&self, client: &mut Client, now: Millis) {
+        let mut is_moving = false;
+        for socket in self.sockets.borrow().values() {
+            if let Some(progress) = self.read_meter(socket) {
+                client.handle_kernel_progress(socket.id, progress);
+                is_moving |= progress.received_at.is_some() || socket.meter.borrow().is_sending();
+            }
+        }
+        self.meter_at.set(is_moving.then(|| now + METER_INTERVAL));
+        client.handle_timeout(now);
     }
 
     fn perform(self: &Rc<Self>, output: Output) {
         let cluster = &self.dial.cluster.key;
         match output {
             Output::Open { socket: id, address } => {
-                let (unsent, counted) = Default::default();
-                let socket = Socket { id, task: ConnTask::new(), unsent, counted };
-                let socket = Rc::new(socket);
+                let socket = Rc::new(Socket {
+                    id,
+                    task: ConnTask::new(),
+                    unsent: RefCell::default(),
+                    counted: Cell::default(),
+                    meter: RefCell::default(),
+                    has_sent_long: Cell::default(),
+                });
                 self.sockets.borrow_mut().insert(id, socket.clone());
                 monoio::spawn(run_socket(self.clone(), socket, address));
             }
             Output::Write { socket, number, frame } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
+                    self.count_frame(socket, frame.len());
+                    socket.has_sent_long.update(|has| has || frame.len() >= LONG_REQUEST);
                     socket.unsent.borrow_mut().push_back(Frame { number, bytes: frame });
                     socket.task.wake();
                 }
             }
             Output::Reset { socket } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
+                    // The reset clears the kernel's counters.
+                    self.read_meter(socket);
                     socket.task.fail(ConnError::Closed);
                 }
             }
@@ -267,7 +329,7 @@ async fn run_socket(shared: Rc<Shared>, socket: Rc<Socket>, address: Arc<str>) {
 
 async fn run_timer(shared: Rc<Shared>) {
     while !shared.client.borrow().has_ended() {
-        let at = shared.client.borrow().poll_timeout().unwrap_or(shared.now() + FAR);
+        let at = shared.next_alarm(&shared.client.borrow()).unwrap_or(shared.now() + FAR);
         shared.alarm_at.set(at);
         let deadline = shared.start + Duration::from_millis(at.0);
         let mut sleep = pin!(monoio::time::sleep_until(deadline.into()));
@@ -279,7 +341,7 @@ async fn run_timer(shared: Rc<Shared>) {
             sleep.as_mut().poll(cx).map(|()| true)
         });
         if has_rung.await {
-            shared.drive(Client::handle_timeout);
+            shared.drive(|client, now| shared.handle_alarm(client, now));
         }
     }
 }

@@ -31,6 +31,7 @@ pub mod limits;
 pub mod link;
 pub(crate) mod log_limit;
 mod login;
+pub(crate) mod meter;
 pub(crate) mod netns;
 pub(crate) mod notify;
 mod packing;

@@ -23,6 +23,7 @@ use crossbeam_channel::{Sender, TrySendError};
 use self::reply::{Reply, Signal};
 use self::service::{Job, Login, Request};
 use super::access::{Access, Loaded};
+use super::meter::TrafficQueue;
 use super::wake::listen;
 use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
@@ -44,6 +45,8 @@ struct Handle {
     requests: Sender<Request>,
     /// Dropped after `requests`, so that the thread wakes and finds the queue closed.
     signal: Signal,
+    /// Every thread that dials has this handle, so it also collects their traffic.
+    traffic: TrafficQueue,
 }
 
 impl ResolverThread {
@@ -135,6 +138,10 @@ impl Resolver {
     /// A handle for the resolver of another thread.
     pub(crate) fn thread(&self) -> ResolverThread {
         ResolverThread(Ok(self.thread.clone()))
+    }
+
+    pub(crate) fn traffic(&self) -> &TrafficQueue {
+        &self.thread.traffic
     }
 
     /// Resolves `host:port`. The wait for a name ends early if `given_up` becomes true; the code

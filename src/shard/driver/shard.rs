@@ -336,6 +336,9 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
             }
+            Output::Transfers(report) => {
+                self.outbox.push_back(ShardMessage::Transfers(report).into());
+            }
             Output::Removed(removed) => {
                 self.workers.retain(|feed, _| !removed.feeds.contains(feed));
                 let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::config::access::CongestionControl;
+use crate::pacing::TcpRoundTrip;
 use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::status::bottleneck::LONG_PATH;
 
@@ -42,24 +43,79 @@ pub(super) fn is_far(fd: RawFd) -> bool {
     counters(fd).is_some_and(|it| it.round_trip >= LONG_PATH)
 }
 
-/// The counters since the socket was opened. Those that an old kernel lacks are 0.
+/// The kernel's `tcp_info`. That of the C libraries ends before most of the fields that we need.
+/// The fields that an old kernel lacks are 0.
+struct TcpInfo([u8; 232]);
+
+impl TcpInfo {
+    fn of(fd: RawFd) -> Option<TcpInfo> {
+        let mut info = [0_u8; 232];
+        let (at, mut len) = (info.as_mut_ptr().cast(), info.len() as libc::socklen_t);
+        // SAFETY: `info` has `len` writable bytes, and both live through the call.
+        let code =
+            unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, at, &raw mut len) };
+        (code == 0).then_some(TcpInfo(info))
+    }
+
+    fn u32_at(&self, at: usize) -> u64 {
+        self.0[at..].first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes).into())
+    }
+
+    fn u64_at(&self, at: usize) -> u64 {
+        self.0[at..].first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
+    }
+
+    fn round_trip(&self) -> TcpRoundTrip {
+        // The least round trip is `u32::MAX` until the first ack.
+        let smoothed = Duration::from_micros(self.u32_at(68));
+        TcpRoundTrip { smoothed, least: Duration::from_micros(self.u32_at(148)).min(smoothed) }
+    }
+}
+
+/// How far the bytes of a socket have come since it was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TcpProgress {
+    /// Retransmissions included.
+    pub sent: u64,
+    pub received: u64,
+    pub acked: u64,
+    /// The bytes that were written, and that the peer has not acknowledged. It may be a little too
+    /// high, because the kernel counts those in flight in whole segments.
+    pub unacked: u64,
+    pub millis_since_ack: u64,
+    pub millis_since_data: u64,
+}
+
+pub(super) fn progress(fd: RawFd) -> Option<TcpProgress> {
+    let info = TcpInfo::of(fd)?;
+    let (segment_size, unacked_segments, unsent) =
+        (info.u32_at(16), info.u32_at(24), info.u32_at(144));
+    let acked = info.u64_at(120);
+    Some(TcpProgress {
+        // A kernel before 4.19 counts only the acknowledged bytes.
+        sent: info.u64_at(200).max(acked),
+        received: info.u64_at(128),
+        acked,
+        unacked: unacked_segments * segment_size + unsent,
+        millis_since_ack: info.u32_at(56),
+        millis_since_data: info.u32_at(52),
+    })
+}
+
+pub(super) fn round_trip(fd: RawFd) -> Option<TcpRoundTrip> {
+    Some(TcpInfo::of(fd)?.round_trip())
+}
+
+/// The counters since the socket was opened.
 pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
-    // The C libraries' `tcp_info` ends before most of these fields of the kernel's.
-    let mut info = [0_u8; 232];
-    let (at, mut len) = (info.as_mut_ptr().cast(), info.len() as libc::socklen_t);
-    // SAFETY: `info` has `len` writable bytes, and both live through the call.
-    let code = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, at, &raw mut len) };
-    let u32_at = |at: usize| info[at..].first_chunk().map_or(0, |it| u32::from_ne_bytes(*it));
-    let u64_at = |at: usize| info[at..].first_chunk().map_or(0, |it| u64::from_ne_bytes(*it));
-    // The least round trip is `u32::MAX` until the first ack.
-    let (smoothed_rtt, min_rtt) = (u32_at(68), u32_at(148));
-    (code == 0).then(|| TcpCounters {
-        round_trip: Duration::from_micros(min_rtt.min(smoothed_rtt).into()),
-        retransmitted: u32_at(100).into(),
-        out_of_order: u32_at(224).into(),
-        sending: u64_at(168),
-        window_full: u64_at(176),
-        buffer_full: u64_at(184),
+    let info = TcpInfo::of(fd)?;
+    Some(TcpCounters {
+        round_trip: info.round_trip().least,
+        retransmitted: info.u32_at(100),
+        out_of_order: info.u32_at(224),
+        sending: info.u64_at(168),
+        window_full: info.u64_at(176),
+        buffer_full: info.u64_at(184),
     })
 }
 

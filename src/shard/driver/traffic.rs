@@ -43,6 +43,7 @@ async fn read_all(
 ) {
     while !socket.task.is_ending() {
         if let Err(error) = read_one(shared, socket, stream, &mut intake).await {
+            shared.read_meter(socket);
             socket.task.fail(ConnError::Lost(error.to_string()));
         }
     }
@@ -56,7 +57,15 @@ async fn read_one(
 ) -> io::Result<()> {
     let (id, header) = (socket.id, intake.header(stream).await?);
     let progress = |_| shared.drive(|client, now| client.handle_progress(now, id));
-    match shared.drive(|client, now| client.handle_header(now, id, &header)) {
+    shared.report_round_trip(socket);
+    let body = shared.drive(|client, now| client.handle_header(now, id, &header));
+    let body_len = match body {
+        Body::Read(len) | Body::Discard(len) => len,
+        Body::Start { read, discard } => read + discard,
+        Body::None => 0,
+    };
+    shared.count_frame(socket, header.len() + body_len);
+    match body {
         Body::Read(len)
             if len > PIECE
                 && shared.scans_polls.get()

@@ -84,6 +84,9 @@ pub(crate) struct Sample {
     pub is_capped: bool,
     /// See [`ReadPool::is_growing`](super::read_pool::ReadPool::is_growing).
     pub is_growing: bool,
+    /// See [`crate::pacing::Grant::is_link_full`].
+    pub is_upstream_link_full: bool,
+    pub is_downstream_link_full: bool,
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +108,8 @@ impl Diagnosis {
         self.sum.upstream += sample.upstream;
         self.sum.downstream += sample.downstream;
         self.sum.is_capped |= sample.is_capped;
+        self.sum.is_upstream_link_full = sample.is_upstream_link_full;
+        self.sum.is_downstream_link_full = sample.is_downstream_link_full;
         self.samples += 1;
         if self.samples == SAMPLES {
             let is_early = |it: &Bottleneck| *it == Bottleneck::Upstream && sample.is_growing;
@@ -131,6 +136,11 @@ impl Sample {
         let is_sending = ack > reply * if is_lossy && down.round_trip < LONG_PATH { 3 } else { 1 };
         if self.cpu >= SATURATED {
             Bottleneck::Cpu
+        } else if self.is_downstream_link_full && ack + memory > reply {
+            // The buffers fill up behind a full link, and larger ones would not help.
+            Bottleneck::LinkToDestination
+        } else if self.is_upstream_link_full && reply >= ack.max(memory) {
+            Bottleneck::LinkFromUpstream
         } else if memory > reply.max(ack) {
             Bottleneck::Memory
         } else if is_sending {
@@ -173,6 +183,15 @@ mod tests {
         let sending = |downstream| Sample { feeds: [1, 0, 2, 0], downstream, ..reading(lossy) };
         for (sample, expected) in [
             (Sample { cpu: 0.95, ..reading(lossy) }, Bottleneck::Cpu),
+            // A full link loses packets too.
+            (
+                Sample { is_upstream_link_full: true, ..reading(lossy) },
+                Bottleneck::LinkFromUpstream,
+            ),
+            (
+                Sample { is_downstream_link_full: true, feeds: [0, 3, 1, 0], ..sending(lossy) },
+                Bottleneck::LinkToDestination,
+            ),
             (Sample { feeds: [1, 2, 1, 0], ..reading(far) }, Bottleneck::Memory),
             (reading(lossy), Bottleneck::LossFromUpstream),
             (sending(near), Bottleneck::LossFromUpstream),

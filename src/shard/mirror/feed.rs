@@ -107,6 +107,7 @@ impl Feed {
         }
         let flow = self.advance(ctx);
         self.apply(ctx, flow);
+        self.parts.note_path_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.wait.is_starved());
         let is_settled = self.stage == Stage::Copying
             && !self.parts.leader.is_refusing()
@@ -345,7 +346,7 @@ impl Feed {
         if reply.is_ok() {
             ctx.conns.proven(conn);
         }
-        if purpose == Purpose::Poll && conn != parts.up {
+        if purpose == Purpose::Poll && poller.ahead.awaits_reply(ctx) {
             poller.ahead.handle_reply(parts, ctx, conn, reply);
             return Ok(());
         }

@@ -23,12 +23,14 @@ use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
 use crate::ingest::iggy::Reader;
+use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output};
+use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, Ticket};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::paths::PathId;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -110,6 +112,9 @@ pub(super) struct Parts {
     round: u32,
     /// Requests without a reply, of all rounds.
     outstanding: u32,
+    latest_ticket: Ticket,
+    /// Nothing is in flight, because the other feeds leave no room on a path.
+    waits_for_path: bool,
     /// One of them is a send. The writer forgets an abandoned send, but I2 covers that too.
     is_sending: bool,
     /// How many messages the latest [`Parts::poll`] asked for.
@@ -150,6 +155,8 @@ impl Parts {
             rtt: RttEstimator::default(),
             round: 0,
             outstanding: 0,
+            latest_ticket: Ticket(0),
+            waits_for_path: false,
             is_sending: false,
             queried: 0,
             looked_up_at: Millis(0),
@@ -199,7 +206,48 @@ impl Parts {
         self.request_at(ctx, self.conn_for(purpose), request, purpose, limit);
     }
 
+    /// The path that requests with this purpose travel over.
+    pub fn path_for(&self, ctx: &Ctx<'_>, purpose: Purpose) -> PathId {
+        ctx.conns.slot(self.conn_for(purpose)).path
+    }
+
+    /// Counts the latest request, a poll or a send of about `bytes`, towards its path's budget.
+    pub fn begin_transfer(&self, ctx: &mut Ctx<'_>, path: PathId, bytes: u64, allowance: u64) {
+        let transfer = PacedTransfer { feed: self.id, bytes, allowance };
+        ctx.conns.paths.begin(path, ctx.now, self.latest_ticket, transfer);
+    }
+
+    pub fn latest_ticket(&self) -> Ticket {
+        self.latest_ticket
+    }
+
+    /// Notes whether the feed's turn has ended with a wait for room on a path.
+    pub fn note_path_wait(&mut self, ctx: &Ctx<'_>) {
+        let is_queued = |purpose| ctx.conns.paths.is_queued(self.path_for(ctx, purpose), self.id);
+        let is_queued = is_queued(Purpose::Poll) || is_queued(Purpose::Send);
+        self.waits_for_path = is_queued && self.outstanding == 0;
+    }
+
     pub fn request_at(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        request: Request,
+        purpose: Purpose,
+        limit: u64,
+    ) {
+        if conn == self.conn_for(purpose) {
+            self.rtt.handle_request(purpose, ctx.now);
+        }
+        self.request_untimed(ctx, conn, request, purpose, limit);
+    }
+
+    /// Requests a range. Its time does not count, because it would be taken for the own poll's.
+    pub fn request_range(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, poll: Request, limit: u64) {
+        self.request_untimed(ctx, conn, poll, Purpose::Poll, limit);
+    }
+
+    fn request_untimed(
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
@@ -212,14 +260,11 @@ impl Parts {
             let is_second = std::mem::replace(&mut self.is_sending, true);
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
         }
-        if conn == self.conn_for(purpose) {
-            self.rtt.handle_request(purpose, ctx.now);
-        }
         if purpose == Purpose::Poll && self.plan.verify_checksums && limit > PIECE as u64 {
             ctx.out.push(Output::Scan(conn));
         }
         let waiter = Waiter { feed: self.id, round: self.round, purpose };
-        ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
+        self.latest_ticket = ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
     }
 
     /// Returns another feed's answer that was requested after `asked_at`, or else sends a lookup.
@@ -341,7 +386,9 @@ impl Parts {
         let has_work = is_starved
             || !self.writer.is_empty()
             || (self.reader.reported_end() > position && !self.throttle.is_holding(now));
-        self.health.track(now, position, has_work);
+        // Among many partitions on a thin link, a turn may be minutes away. If the path does not
+        // move at all, the feeds that have their turn report it.
+        self.health.track(now, position, has_work && !self.waits_for_path);
     }
 
     /// The primary behind `conn` cannot be reached. Returns the reason to report.

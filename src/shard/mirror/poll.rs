@@ -6,25 +6,32 @@ use super::bad_record::{self, Cause};
 use super::bottleneck::Awaited;
 use super::gap::GapDetector;
 use super::parts::{Flow, Parts, Transition, describe_failure, fail};
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{ReadAhead, range_bytes};
 use super::send::is_moving;
 use super::throttle::Demand;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
-use crate::ingest::iggy::{Outcome, PollRequest};
+use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::paths::PathId;
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
 /// The pause between polls of a log that returns less than it held.
 const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The bytes of a poll and of its reply, without any message.
+const EMPTY_POLL_BYTES: u64 = 600;
+/// A poll that repeats a message to prove the history asks for at least this many new ones,
+/// whatever its path allows, unless they exceed [`send_size::LEAST`].
+const NEW_MESSAGES_PER_REPEAT: u64 = 8;
 
 /// A record that could not be read.
 #[derive(Debug)]
@@ -37,6 +44,15 @@ struct BadRecord {
     cursor: u64,
     /// The latest poll asked for that message and no other.
     is_alone: bool,
+}
+
+/// What the budget of the path from upstream allows a poll.
+#[derive(Clone, Copy, Debug)]
+struct PacedPoll {
+    path: PathId,
+    allowance: u64,
+    /// The most new messages.
+    count: u64,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +70,8 @@ pub(super) struct Poller {
     needs_slot: bool,
     /// The cursor before which one connection has shown another message than was read there.
     mismatch_at: Option<u64>,
+    /// The bytes of the latest reply, which predict those of the next if no backlog is known.
+    latest_reply: u64,
 }
 
 impl Poller {
@@ -131,13 +149,11 @@ impl Poller {
             }
         } else {
             while !has_enough(parts) && self.ahead.join(parts, ctx) {}
-            if may_read_ahead && is_moving(parts, ctx.now.mono) {
-                self.ahead.request(parts, ctx);
-            }
+            let reads_ahead =
+                may_read_ahead && is_moving(parts, ctx.now.mono) && self.ahead.request(parts, ctx);
             let is_covered = self.ahead.start().is_some_and(|at| at <= parts.reader.cursor());
             if !has_enough(parts) && !is_covered {
-                let size = self.ahead.poll_size(parts, ctx).filter(|_| may_read_ahead);
-                self.poll(parts, ctx, size);
+                self.poll(parts, ctx, reads_ahead);
             }
         }
         Ok(())
@@ -179,8 +195,8 @@ impl Poller {
         self.turn(parts, ctx)
     }
 
-    /// `range_size` replaces the usual size while the feed reads ahead.
-    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, range_size: Option<u64>) {
+    /// While the feed `reads_ahead`, its own polls have the size of a range.
+    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, reads_ahead: bool) {
         let now = ctx.now.mono;
         if self.needs_slot && !parts.buffers.has_slot() {
             return request_slot(parts, ctx);
@@ -188,6 +204,7 @@ impl Poller {
         let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage);
         // During an outage one message is enough to see whether it has ended.
         let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
+        let range_size = reads_ahead.then(|| range_bytes(parts));
         let size = range_size.unwrap_or_else(|| poll_size(parts));
         let (count, bytes) = parts.reader.whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
@@ -202,7 +219,8 @@ impl Poller {
             poll = parts.reader.ask(now, 0).unwrap_or(poll);
         }
         self.stop_short(parts, &mut poll);
-        let Some(count) = throttled(parts, ctx, poll, count) else { return };
+        let Some(paced) = self.pace(parts, ctx, poll, reads_ahead) else { return };
+        let Some(count) = throttled(parts, ctx, poll, count.min(paced.count)) else { return };
         let (conns, backlog) = ([parts.up, parts.down()], parts.reader.appetite());
         if parts.buffers.has_slot() {
             (poll.count, poll.reserve) = (1, LARGE_SLOT);
@@ -227,13 +245,55 @@ impl Poller {
             }
             return;
         }
-        let count = if parts.rtt.poll_size.wants_probe() { 1 } else { count };
-        let poll = parts.reader.shorten(now, poll, count);
+        self.send_poll(parts, ctx, poll, PacedPoll { count, ..paced });
+    }
+
+    /// Waits for room on the path from upstream, and limits the poll to its allowance.
+    fn pace(
+        &self,
+        parts: &Parts,
+        ctx: &mut Ctx<'_>,
+        poll: PollRequest,
+        reads_ahead: bool,
+    ) -> Option<PacedPoll> {
+        let (reader, path) = (&parts.reader, parts.path_for(ctx, Purpose::Poll));
+        let paths = &mut ctx.conns.paths;
+        // A feed that waits for memory was admitted before. It would lose its place in that queue
+        // if it had to wait here again.
+        let expected = self.expected_bytes(reader, poll);
+        if !self.wait.was_waiting() && !paths.admit(path, parts.id, expected) {
+            return None;
+        }
+        let allowance =
+            paths.allowance(path, if reads_ahead { paths.connections(path) } else { 1 });
+        let least = match reader.must_prove(ctx.now.mono) {
+            true => (NEW_MESSAGES_PER_REPEAT * reader.likely_message_size()).min(send_size::LEAST),
+            false => 0,
+        };
+        let count = reader.count_within(allowance.max(least), paths.is_full(path));
+        Some(PacedPoll { path, allowance, count })
+    }
+
+    fn expected_bytes(&self, reader: &Reader, poll: PollRequest) -> u64 {
+        let message = reader.likely_message_size();
+        let backlog = (reader.end() - reader.cursor()).saturating_mul(message);
+        let asked = u64::from(poll.count).saturating_mul(message).min(poll.reserve);
+        asked.min(backlog.max(self.latest_reply)) + EMPTY_POLL_BYTES
+    }
+
+    fn send_poll(&self, parts: &mut Parts, ctx: &mut Ctx<'_>, poll: PollRequest, paced: PacedPoll) {
+        let now = ctx.now.mono;
+        // On a full path the allowance sets the size, so a probe would only leave the link idle.
+        let is_probe = parts.rtt.poll_size.wants_probe() && !ctx.conns.paths.is_full(paced.path);
+        parts.rtt.is_poll_probe = is_probe;
+        let poll = parts.reader.shorten(now, poll, if is_probe { 1 } else { paced.count });
         parts.reader.asked_at(now, poll);
         if parts.throttle.is_on {
             parts.throttle.handle_poll();
         }
         parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
+        let expected = self.expected_bytes(&parts.reader, poll);
+        parts.begin_transfer(ctx, paced.path, expected, paced.allowance);
     }
 
     /// Polls up to a damaged record, a recorded gap or a range that is read ahead, not into it.
@@ -305,6 +365,7 @@ impl Poller {
     pub fn handle_poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, polled: Polled) -> Flow {
         let (bytes, asked, answered) = (polled.body_len(), parts.partition, polled.partition);
         parts.rtt.handle_poll(bytes);
+        self.latest_reply = bytes;
         let outcome = if answered == asked {
             parts.reader.handle_reply(ctx.now.mono, polled, ctx.conns.scanned.take())
         } else {

@@ -10,25 +10,23 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::parts::Parts;
-use super::read_pool::Demand;
+use super::read_pool::{ConnectionDemand, ConnectionQuota};
 use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
 use crate::ingest::iggy::Fetched;
-use crate::shard::event::{ConnId, Failure};
+use crate::pacing::RANGE_BYTES;
+use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// The usual size of a range. Ranges are handed on in order, so a lost packet delays all later ones
-/// until its own range has arrived, and that takes longer the larger the range is.
-const RANGE_BYTES: u64 = 2 << 20;
 /// One message of each range is read twice, so a range of large messages grows to hold the first
 /// number, and is not worth reading below the second.
 const USUAL_COUNT: u64 = 16;
 const LEAST_COUNT: u32 = 4;
-/// A connection is opened for every so many ranges of backlog.
+/// A connection is opened for every so many ranges of backlog, of [`RANGE_BYTES`] or less.
 const RANGES_PER_LOGIN: u64 = 4;
 /// No range is requested for this long after one was useless.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -47,12 +45,31 @@ impl Range {
     fn has_arrived(&self) -> bool {
         matches!(self.state, State::Arrived(_))
     }
+
+    fn is_answered_by(&self, reply: Option<Ticket>) -> bool {
+        matches!(self.state, State::InFlight(ticket) if Some(ticket) == reply)
+    }
 }
 
 #[derive(Debug)]
 enum State {
-    InFlight(ConnId),
+    InFlight(Ticket),
     Arrived(Box<Fetched>),
+}
+
+/// A range that is about to be requested.
+#[derive(Debug)]
+struct NextRange {
+    /// Its place among the ranges.
+    index: usize,
+    offsets: std::ops::Range<u64>,
+    /// The memory to reserve for it.
+    bytes: u64,
+    is_repeat: bool,
+    /// The bytes that the path allows one request.
+    allowance: u64,
+    /// How many ranges of its size have not been requested yet.
+    backlog: u64,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +78,7 @@ pub(super) struct ReadAhead {
     /// In the order of their offsets. A late range is here twice, until one of its replies arrives.
     ranges: VecDeque<Range>,
     /// Dropped ranges whose replies are still due, with their booked bytes.
-    dropped: Vec<(ConnId, u64)>,
+    dropped: Vec<(Ticket, u64)>,
     paused_until: Millis,
     /// The latest attempt to request a range found no room in the budget.
     pub lacks_memory: bool,
@@ -78,12 +95,6 @@ impl ReadAhead {
         self.ranges.front().map(|range| range.offsets.start)
     }
 
-    /// The size of the feed's own polls while it reads ahead.
-    pub fn poll_size(&self, parts: &Parts, ctx: &Ctx<'_>) -> Option<u64> {
-        let has_pool = || ctx.conns.pooled(&parts.plan.key).any(|conn| ctx.conns.is_up(conn));
-        (self.may_request(parts, ctx) && has_pool()).then(|| range_bytes(parts))
-    }
-
     /// The feed leaves the copy phase, which abandons its requests and releases all its memory.
     pub fn stop(&mut self) {
         *self = ReadAhead { max_connections: self.max_connections, ..ReadAhead::default() };
@@ -98,7 +109,7 @@ impl ReadAhead {
 
     fn drop_range(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, range: Range) {
         match range.state {
-            State::InFlight(conn) => self.dropped.push((conn, range.bytes)),
+            State::InFlight(ticket) => self.dropped.push((ticket, range.bytes)),
             State::Arrived(_) => ctx.budget.release_ahead(&mut parts.buffers.polls, range.bytes),
         }
     }
@@ -132,49 +143,105 @@ impl ReadAhead {
         true
     }
 
-    /// Requests the late ranges again and then the next ones, as far as connections and memory
-    /// allow.
-    pub fn request(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// Requests the late ranges again and then the next ones, as far as the path, the connections
+    /// and the memory allow. Returns whether the feed reads over several connections.
+    pub fn request(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> bool {
         self.lacks_memory = false;
         if !self.may_request(parts, ctx) {
-            return;
+            return false;
         }
-        let (now, most) = (ctx.now.mono, self.max_connections.0 - UPSTREAM_CONNECTIONS);
-        let (count, reserve) = parts.reader.range_size(range_bytes(parts));
+        let path = parts.path_for(ctx, Purpose::Poll);
+        let (now, connections) = (ctx.now.mono, ctx.conns.paths.connections(path));
+        let mut quota = None;
         loop {
-            let last = self.ranges.back().map_or(0, |range| range.offsets.end);
-            let start = last.max(parts.reader.asked_until());
-            let backlog = parts.reader.end().saturating_sub(start) / u64::from(count);
-            let late =
-                first_late(self.ranges.iter().map(|it| (it.offsets.start, it.has_arrived())));
-            let mut has_place = || self.has_place(ctx.read_pool.share(now, parts.id, most));
-            let (index, offsets, bytes, room) = if let Some(late) = late {
-                let Range { offsets, bytes, .. } = &self.ranges[late];
-                (late + 1, offsets.clone(), *bytes, *bytes)
-            } else if backlog > 0 && has_place() {
-                // A late range must find room for its second request.
-                (self.ranges.len(), start..start + u64::from(count), reserve, 2 * reserve)
-            } else {
-                return;
-            };
-            self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
-            if self.lacks_memory {
-                return;
+            let allowance = ctx.conns.paths.allowance(path, connections);
+            let is_full = ctx.conns.paths.is_full(path);
+            let Some(next) = self.next_range(parts, allowance, is_full) else { break };
+            let most = self.max_connections.0;
+            let quota =
+                *quota.get_or_insert_with(|| ctx.read_pool.quota(now, parts.id, connections, most));
+            if quota.pooled == 0 || !self.request_range(parts, ctx, next, quota) {
+                break;
             }
-            let (feed, source, cluster) = (parts.id, &parts.plan.key, &parts.plan.from);
-            let options = ConnOptions { feed, source, side: Side::Upstream, cluster, node: None };
-            let worth = usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(most);
-            let demand = Demand { options, backoff: &parts.backoff, most, worth };
-            let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else { return };
-            ctx.budget.reserve_ahead(&mut parts.buffers.polls, bytes);
-            let (name, from) = (parts.topic.upstream.clone(), PollFrom::Offset(offsets.start - 1));
-            let count = u32::try_from(offsets.end - offsets.start + 1).unwrap_or(u32::MAX);
-            let state = State::InFlight(conn);
-            self.ranges.insert(index, Range { offsets, asked_at: now, bytes, state });
-            let (stream, topic, partition) = (name.stream, name.topic, parts.partition);
-            let poll = Request::Poll { stream, topic, partition, from, count };
-            parts.request_at(ctx, conn, poll, Purpose::Poll, bytes);
         }
+        let has_pool = || ctx.conns.pooled(&parts.plan.key).any(|conn| ctx.conns.is_up(conn));
+        quota.is_none_or(|quota| quota.pooled > 0) && has_pool()
+    }
+
+    /// The first late range, or else the next one of the backlog. On a full path every range is
+    /// late, and a second request would only take the place of a first.
+    fn next_range(&self, parts: &Parts, allowance: u64, is_full: bool) -> Option<NextRange> {
+        let most = parts.reader.count_within(allowance, is_full).max(USUAL_COUNT);
+        let (count, bytes) = parts.reader.range_size(range_bytes(parts), most);
+        let last = self.ranges.back().map_or(0, |range| range.offsets.end);
+        let start = last.max(parts.reader.asked_until());
+        let backlog = parts.reader.end().saturating_sub(start) / u64::from(count);
+        let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
+        if let Some(late) = first_late(arrivals).filter(|_| !is_full) {
+            let Range { offsets, bytes, .. } = &self.ranges[late];
+            let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
+            return Some(NextRange { index, offsets, bytes, is_repeat: true, allowance, backlog });
+        }
+        let (index, offsets) = (self.ranges.len(), start..start + u64::from(count));
+        (backlog > 0).then_some(NextRange {
+            index,
+            offsets,
+            bytes,
+            is_repeat: false,
+            allowance,
+            backlog,
+        })
+    }
+
+    /// Returns false if the range has to wait.
+    fn request_range(
+        &mut self,
+        parts: &mut Parts,
+        ctx: &mut Ctx<'_>,
+        next: NextRange,
+        quota: ConnectionQuota,
+    ) -> bool {
+        let NextRange { index, offsets, bytes, is_repeat, allowance, backlog } = next;
+        let now = ctx.now.mono;
+        if !is_repeat && !self.has_place(quota.per_feed) {
+            ctx.read_pool.handle_shortage(now, quota);
+            return false;
+        }
+        // A new range also leaves room for the second request of a late one.
+        let room = if is_repeat { bytes } else { 2 * bytes };
+        self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
+        let count = offsets.end - offsets.start + 1;
+        let expected = count.saturating_mul(parts.reader.likely_message_size());
+        let path = parts.path_for(ctx, Purpose::Poll);
+        if self.lacks_memory || !ctx.conns.paths.admit(path, parts.id, expected) {
+            return false;
+        }
+        let (feed, source, cluster) = (parts.id, &parts.plan.key, &parts.plan.from);
+        let demand = ConnectionDemand {
+            options: ConnOptions { feed, source, side: Side::Upstream, cluster, node: None },
+            backoff: &parts.backoff,
+            own: parts.up,
+            quota,
+            worth: usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(usize::MAX),
+        };
+        let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else {
+            ctx.read_pool.handle_shortage(now, quota);
+            return false;
+        };
+        ctx.budget.reserve_ahead(&mut parts.buffers.polls, bytes);
+        let name = parts.topic.upstream.clone();
+        let poll = Request::Poll {
+            stream: name.stream,
+            topic: name.topic,
+            partition: parts.partition,
+            from: PollFrom::Offset(offsets.start - 1),
+            count: u32::try_from(count).unwrap_or(u32::MAX),
+        };
+        parts.request_range(ctx, conn, poll, bytes);
+        parts.begin_transfer(ctx, path, expected, allowance);
+        let state = State::InFlight(parts.latest_ticket());
+        self.ranges.insert(index, Range { offsets, asked_at: now, bytes, state });
+        true
     }
 
     /// Ranges that have arrived wait for a slow one, while its neighbours read on.
@@ -188,12 +255,18 @@ impl ReadAhead {
         is_far
             && !ctx.conns.slot(parts.up).is_near
             && !self.is_off()
-            && parts.reader.range_size(range_bytes(parts)).0 >= LEAST_COUNT
+            && parts.reader.range_size(range_bytes(parts), u64::MAX).0 >= LEAST_COUNT
             && ctx.now.mono >= self.paused_until
     }
 
-    /// Takes the reply on a connection of the pool. A failure is left for the feed's own poll to
-    /// meet and to report.
+    /// Whether the reply that is being delivered belongs to a range, and not to the feed's poll.
+    pub fn awaits_reply(&self, ctx: &Ctx<'_>) -> bool {
+        let answered = ctx.conns.answered_ticket();
+        self.dropped.iter().any(|(ticket, _)| Some(*ticket) == answered)
+            || self.ranges.iter().any(|range| range.is_answered_by(answered))
+    }
+
+    /// Takes the reply to a range. After a failure, the feed's own poll meets and reports it.
     pub fn handle_reply(
         &mut self,
         parts: &mut Parts,
@@ -206,12 +279,12 @@ impl ReadAhead {
         {
             ctx.conns.close_slot(conn, ctx.out);
         }
-        let polls = &mut parts.buffers.polls;
-        if let Some(index) = self.dropped.iter().position(|(at, _)| *at == conn) {
+        let (polls, answered) = (&mut parts.buffers.polls, ctx.conns.answered_ticket());
+        if let Some(index) = self.dropped.iter().position(|(ticket, _)| Some(*ticket) == answered) {
             return ctx.budget.release_ahead(polls, self.dropped.swap_remove(index).1);
         }
-        let is_it = |range: &Range| matches!(range.state, State::InFlight(at) if at == conn);
-        let index = self.ranges.iter().position(is_it).expect("a reply has a request");
+        let is_answered = |range: &Range| range.is_answered_by(answered);
+        let index = self.ranges.iter().position(is_answered).expect("a reply has a request");
         let range = &mut self.ranges[index];
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
@@ -228,7 +301,7 @@ impl ReadAhead {
             return;
         };
         ctx.budget.release_ahead(polls, range.bytes - bytes);
-        ctx.read_pool.handle_reply(conn, bytes, ctx.now.mono.since(range.asked_at));
+        ctx.read_pool.handle_reply(conn, ctx.now.mono.since(range.asked_at));
         (range.bytes, range.state) = (bytes, State::Arrived(Box::new(fetched)));
         let offsets = range.offsets.clone();
         let repeated = self.ranges.iter().position(|it| it.offsets == offsets && !it.has_arrived());
@@ -238,7 +311,8 @@ impl ReadAhead {
     }
 }
 
-fn range_bytes(parts: &Parts) -> u64 {
+/// The size of a range on a path that allows any size.
+pub(super) fn range_bytes(parts: &Parts) -> u64 {
     let wanted = RANGE_BYTES.max(parts.reader.message_size().saturating_mul(USUAL_COUNT));
     wanted.min(parts.plan.max_batch_bytes.into())
 }

@@ -1,8 +1,9 @@
 //! The further upstream connections of one mirror on one shard, over which its feeds read ahead.
 //!
-//! One TCP connection cannot fill a long path: its window and each loss limit it. The pool opens
-//! connections while feeds have a backlog and find none free. It doubles their number as long as
-//! that raises the rate, and a connection closes when it has been unused for [`KEPT_FOR`].
+//! One TCP connection cannot fill a long path: it is idle while a poll is on its way, and its
+//! window and each loss limit it. [`crate::pacing`] says how many connections the path needs. The
+//! pool opens those that the feeds' own do not provide, when a feed finds none free, and closes a
+//! connection that has been unused for [`KEPT_FOR`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,49 +11,67 @@ use std::time::Duration;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::shard::event::ConnId;
-use crate::shard::pipeline::conns::{ConnOptions, Conns};
+use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
-/// The number of connections that is tried first.
-const FIRST: usize = 16;
-/// The time over which a rate is measured.
-const PERIOD: Duration = Duration::from_secs(1);
-/// The pause after more connections have brought no gain.
-const HOLD: Duration = Duration::from_secs(10);
-/// Longer than [`HOLD`], so that the next attempt needs no logins.
-const KEPT_FOR: Duration = Duration::from_secs(30);
+/// A feed counts as reading a backlog, and a shortage of connections is remembered, for this long.
+const RECENT: Duration = Duration::from_secs(2);
+const KEPT_FOR: Duration = Duration::from_secs(10);
+
+/// How the connections that the path needs are divided.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ConnectionQuota {
+    /// How many connections the pool may have, besides those of the feeds.
+    pub pooled: usize,
+    /// How many ranges one feed may have in flight.
+    pub per_feed: usize,
+    /// The path needs more connections than `max_upstream_connections` allows.
+    pub is_capped: bool,
+}
 
 /// A feed's request for a free connection.
-pub(super) struct Demand<'a> {
+pub(super) struct ConnectionDemand<'a> {
     pub options: ConnOptions<'a>,
     pub backoff: &'a Backoff,
-    /// The limit that `max_upstream_connections` leaves for the pool.
-    pub most: usize,
+    /// The feed's own connection, which carries ranges too.
+    pub own: ConnId,
+    pub quota: ConnectionQuota,
     /// How many connections the feed's backlog is worth a login for.
     pub worth: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ReadPool {
-    growth: Growth,
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
     /// How long each free connection took for its latest range, if that range was still wanted.
     times: BTreeMap<ConnId, Duration>,
-    /// Until this time, the newest connections have not run long enough to judge their gain.
+    /// Until this time, the newest connections have not run long enough to show their gain.
     growing_until: Millis,
+    capped_until: Millis,
 }
 
 impl ReadPool {
-    /// How many connections a feed may use at once: its equal part, rounded up past the whole.
-    pub(super) fn share(&mut self, now: Millis, feed: FeedId, most: usize) -> usize {
-        if now.since(self.pruned_at) >= PERIOD {
-            self.readers.retain(|_, at| now.since(*at) < PERIOD);
+    /// Notes that `feed` has a backlog, and divides the `needed` connections. `most` is the
+    /// source's `max_upstream_connections`.
+    pub(super) fn quota(
+        &mut self,
+        now: Millis,
+        feed: FeedId,
+        needed: usize,
+        most: usize,
+    ) -> ConnectionQuota {
+        if now.since(self.pruned_at) >= RECENT {
+            self.readers.retain(|_, at| now.since(*at) < RECENT);
             self.pruned_at = now;
         }
         self.readers.insert(feed, now);
-        self.growth.limit.min(most) / self.readers.len() + 1
+        let own = self.readers.len().min(UPSTREAM_CONNECTIONS);
+        let wanted = needed.saturating_sub(own);
+        let pooled = wanted.min(most.saturating_sub(UPSTREAM_CONNECTIONS));
+        let per_feed = pooled.div_ceil(self.readers.len()) + 1;
+        ConnectionQuota { pooled, per_feed, is_capped: wanted > pooled }
     }
 
     /// The fastest connection without a request. If there is none, more are opened for a later
@@ -61,32 +80,37 @@ impl ReadPool {
         &mut self,
         now: Millis,
         conns: &mut Conns,
-        it: Demand<'_>,
+        demand: ConnectionDemand<'_>,
     ) -> Option<ConnId> {
-        let limit = self.growth.limit.min(it.most);
-        let pooled: Vec<ConnId> = conns.pooled(it.options.source).take(limit).collect();
+        let ConnectionDemand { options, backoff, own, quota, worth } = demand;
+        let pooled: Vec<ConnId> = conns.pooled(options.source).take(quota.pooled).collect();
         let is_free = |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).in_flight == 0;
-        let free = pooled.iter().copied().filter(is_free);
-        if let Some(conn) = free.min_by_key(|it| self.times.get(it).unwrap_or(&Duration::MAX)) {
+        let free = pooled.iter().copied().chain([own]).filter(is_free);
+        if let Some(conn) = free.min_by_key(|conn| self.times.get(conn).unwrap_or(&Duration::MAX)) {
             self.times.remove(&conn);
-            conns.keep_pooled(conn, now + KEPT_FOR);
+            if conn != own {
+                conns.keep_pooled(conn, now + KEPT_FOR);
+            }
             return Some(conn);
         }
         let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
-        if pooled.len() == limit && dialling == 0 {
-            self.growth.handle_shortage(now, it.most);
-        }
-        for _ in 0..it.worth.saturating_sub(dialling).min(limit - pooled.len()) {
-            conns.open_pooled(it.options, now, it.backoff.clone(), now + KEPT_FOR);
+        for _ in 0..worth.saturating_sub(dialling).min(quota.pooled - pooled.len()) {
+            conns.open_pooled(options, now, backoff.clone(), now + KEPT_FOR);
         }
         if dialling > 0 {
-            self.growing_until = now + PERIOD;
+            self.growing_until = now + RECENT;
         }
         None
     }
 
-    pub(super) fn handle_reply(&mut self, conn: ConnId, bytes: u64, time: Duration) {
-        self.growth.bytes += bytes;
+    /// A feed has used all the connections of its quota.
+    pub(super) fn handle_shortage(&mut self, now: Millis, quota: ConnectionQuota) {
+        if quota.is_capped {
+            self.capped_until = now + RECENT;
+        }
+    }
+
+    pub(super) fn handle_reply(&mut self, conn: ConnId, time: Duration) {
         self.times.insert(conn, time);
     }
 
@@ -97,55 +121,7 @@ impl ReadPool {
 
     /// Whether `max_upstream_connections` is what keeps the feeds from reading more.
     pub fn is_capped(&self, now: Millis) -> bool {
-        self.growth.is_capped && now.since(self.growth.short_at) < PERIOD
-    }
-}
-
-/// Finds the number of connections beyond which the rate no longer rises.
-#[derive(Debug)]
-struct Growth {
-    limit: usize,
-    /// Since when the connections have been short without a break, and what they have read since.
-    since: Millis,
-    bytes: u64,
-    short_at: Millis,
-    /// The limit before the latest step, and its rate in bytes per millisecond.
-    before: Option<(usize, u64)>,
-    held_until: Millis,
-    is_capped: bool,
-}
-
-impl Default for Growth {
-    fn default() -> Growth {
-        let (since, bytes, short_at, before, held_until, is_capped) = Default::default();
-        Growth { limit: FIRST, since, bytes, short_at, before, held_until, is_capped }
-    }
-}
-
-impl Growth {
-    /// A feed has found all connections busy.
-    fn handle_shortage(&mut self, now: Millis, most: usize) {
-        let had_break = now.since(std::mem::replace(&mut self.short_at, now)) >= PERIOD;
-        if !had_break && now.since(self.since) < PERIOD {
-            return;
-        }
-        let rate = self.bytes / (now.0 - self.since.0).max(1);
-        (self.since, self.bytes) = (now, 0);
-        if had_break || now < self.held_until {
-            return;
-        }
-        self.is_capped = false;
-        match self.before.take() {
-            Some((limit, before)) if rate < before + before / 10 => {
-                (self.limit, self.held_until) = (limit, now + HOLD);
-            }
-            _ if self.limit >= most => self.is_capped = true,
-            _ => {
-                (self.before, self.limit) = (Some((self.limit, rate)), most.min(self.limit * 2));
-                // The next period begins when the new connections are up.
-                self.short_at = Millis(0);
-            }
-        }
+        now < self.capped_until
     }
 }
 
@@ -153,30 +129,18 @@ impl Growth {
 mod tests {
     use super::*;
 
-    /// The limit at the end of each second, on a link that `useful` connections fill.
-    fn limits(useful: usize, most: usize) -> (Vec<usize>, bool) {
-        let mut growth = Growth::default();
-        let mut second = |number: u64| {
-            for tenth in 0..10 {
-                growth.bytes += 100_000 * growth.limit.min(useful) as u64;
-                growth.handle_shortage(Millis(number * 1000 + tenth * 100), most);
-            }
-            growth.limit
-        };
-        ((5..35).map(&mut second).collect(), growth.is_capped)
-    }
-
     #[test]
-    fn connections_double_up_to_the_cap_while_the_rate_rises() {
-        let (limits, is_capped) = limits(100, 60);
-        assert_eq!((&limits[..3], limits.last(), is_capped), (&[16, 32, 60][..], Some(&60), true));
-    }
-
-    #[test]
-    fn connections_that_bring_nothing_are_given_up_and_tried_again_later() {
-        let (limits, is_capped) = limits(32, 100);
-        let seconds_at = |limit| limits.iter().filter(|it| **it == limit).count();
-        assert!(seconds_at(32) > 22 && (2..6).contains(&seconds_at(64)), "{limits:?}");
-        assert!(seconds_at(100) == 0 && !is_capped, "{limits:?}");
+    fn the_pool_adds_only_what_the_feeds_own_connections_lack() {
+        for (feeds, needed, expected) in [
+            (1, 4, (3, 4, false)),
+            (2, 2, (0, 1, false)),
+            (100, 12, (8, 2, false)),
+            (1, 60, (28, 29, true)),
+        ] {
+            let mut pool = ReadPool::default();
+            let quotas = (0..feeds).map(|feed| pool.quota(Millis(0), FeedId(feed), needed, 32));
+            let quota = quotas.collect::<Vec<_>>()[feeds as usize - 1];
+            assert_eq!((quota.pooled, quota.per_feed, quota.is_capped), expected, "{feeds} feeds");
+        }
     }
 }

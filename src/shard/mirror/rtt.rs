@@ -25,6 +25,8 @@ pub(super) struct RttEstimator {
     pub send_size: SendSize,
     /// The latest send was a probe.
     pub is_probing: bool,
+    /// The latest poll was one.
+    pub is_poll_probe: bool,
     /// Sends that were acked since the daemon started.
     pub sends: u64,
     /// Upstream records that those sends carried, whole or in part.
@@ -62,7 +64,7 @@ impl RttEstimator {
     /// The reply was to a poll, and had this many bytes.
     pub fn handle_poll(&mut self, bytes: u64) {
         if let Some(took) = self.took.take() {
-            self.poll_size.handle_reply(bytes, took, self.poll_size.wants_probe());
+            self.poll_size.handle_reply(bytes, took, self.is_poll_probe);
         }
     }
 

@@ -41,6 +41,11 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     if is_busy_and_far(parts, ctx) {
         parts.leader.claim_conn(ctx)?;
     }
+    let path = parts.path_for(ctx, Purpose::Send);
+    if !ctx.conns.paths.admit(path, parts.id, parts.writer.next_bytes()) {
+        return Ok(());
+    }
+    let allowance = ctx.conns.paths.allowance(path, 1);
     let to =
         if parts.is_balanced() { SendTo::Balanced } else { SendTo::Partition(parts.partition) };
     let name = &parts.topic.downstream;
@@ -49,15 +54,19 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
     let now = ctx.now.mono;
     // A reply may slightly exceed the send size. The margin avoids an extra send for the excess.
     let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
+    // A producer's batch above the allowance is cut only if it would lengthen a queue.
+    let cut_at = if ctx.conns.paths.is_full(path) { allowance as usize } else { usize::MAX };
     let limits = SendLimits {
-        bytes: ctx.send_limit.poll(now) - overhead,
-        merged: size.min(parts.plan.max_batch_bytes.into()) as usize,
+        bytes: cut_at.min(ctx.send_limit.poll(now) - overhead),
+        merged: size.min(allowance).min(parts.plan.max_batch_bytes.into()) as usize,
         is_far: true,
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
     let writer = &mut parts.writer;
-    // No probe while feeds wait for memory: it would delay the acks that free buffers.
-    let is_probe = parts.rtt.send_size.wants_probe() && !ctx.budget.is_contended();
+    // No probe while feeds wait for memory: it would delay the acks that free buffers. On a full
+    // path the allowance sets the size, so a probe would only leave the link idle.
+    let may_probe = !ctx.budget.is_contended() && !ctx.conns.paths.is_full(path);
+    let is_probe = parts.rtt.send_size.wants_probe() && may_probe;
     let next = match is_probe {
         true => writer.next_alone(now, whole_frame),
         false => writer.next(now, limits).or_else(|_| writer.next_alone(now, whole_frame)),
@@ -67,10 +76,12 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         Ok(Some(record)) => {
             parts.rtt.is_probing = is_probe;
             parts.poison.acked_before = *ctx.acked_at;
-            parts.oversize.sent = (overhead + record.len(), record.count());
+            let frame_len = overhead + record.len();
+            parts.oversize.sent = (frame_len, record.count());
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let send = Request::Send { stream, topic, to, record };
             parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
+            parts.begin_transfer(ctx, path, frame_len as u64, allowance);
         }
         Err(offset) => {
             let detail =

@@ -84,6 +84,11 @@ impl BufferWait {
         now.since(*self.starved_since.get_or_insert(now)) >= LONGEST_WAIT
     }
 
+    /// Whether the feed waited for memory in its previous turn.
+    pub fn was_waiting(&self) -> bool {
+        self.starved_since.is_some() || self.queued_since.is_some()
+    }
+
     pub fn is_starved(&self) -> bool {
         self.is_starved
     }

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::waiter::{Purpose, Waiter};
+use super::paths::{PathId, Paths};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
+use crate::pacing::{Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// The most upstream connections that the feeds of one source use on one shard, apart from pooled
 /// ones. There are several because the server answers the polls of a connection one at a time.
@@ -112,6 +114,10 @@ pub struct Slot {
     pub is_near: bool,
     /// Those of the server at its latest login.
     pub(crate) capabilities: Capabilities,
+    /// The path whose budget its polls or its sends count towards.
+    pub(crate) path: PathId,
+    /// What the kernel measured just before the reply that comes next.
+    round_trip: Option<TcpRoundTrip>,
 }
 
 /// Whether the server of a slot has listed the nodes of its cluster.
@@ -136,6 +142,7 @@ pub struct Conns {
     answered: Option<Ticket>,
     /// The scan of the reply that is being delivered.
     pub(crate) scanned: Option<Box<Scanned>>,
+    pub(crate) paths: Paths,
 }
 
 impl Conns {
@@ -203,7 +210,12 @@ impl Conns {
         if let Some(index) = self.slots.iter().position(free) {
             return index;
         }
-        let fresh = Slot::new(options, backoff);
+        let direction = match options.side {
+            Side::Upstream => Direction::Read,
+            Side::Downstream => Direction::Write,
+        };
+        let path = self.paths.id_of(&PathKey { cluster: options.cluster.key.clone(), direction });
+        let fresh = Slot::new(options, backoff, path);
         match self.slots.iter().position(|slot| slot.is_forgotten(now)) {
             Some(index) => {
                 self.slots[index] = fresh;
@@ -479,7 +491,7 @@ impl Conns {
         reply_limit: u64,
         waiter: Waiter,
         out: &mut Vec<Output>,
-    ) {
+    ) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.waiting.insert(ticket, (conn, waiter));
@@ -491,6 +503,37 @@ impl Conns {
             reply_limit: u32::try_from(reply_limit).unwrap_or(u32::MAX),
             timeout: self.slot(conn).cluster.request_timeout,
         }));
+        ticket
+    }
+
+    pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
+        if let Some(&(conn, Waiter { purpose: Purpose::Poll, .. })) = self.waiting.get(&ticket)
+            && let Some(window) = self.paths.window(self.slots[conn.0 as usize].path)
+        {
+            window.handle_first_byte(now, ticket.0);
+        }
+    }
+
+    pub(super) fn set_round_trip(&mut self, conn: ConnId, round_trip: TcpRoundTrip) {
+        self.slots[conn.0 as usize].round_trip = Some(round_trip);
+    }
+
+    /// A request has ended, so its bytes no longer count as in flight on its path.
+    pub(super) fn end_transfer(&mut self, now: Now, conn: ConnId, ticket: Ticket, is_ok: bool) {
+        let slot = &mut self.slots[conn.0 as usize];
+        let Some(window) = self.paths.window(slot.path) else { return };
+        match (slot.side, slot.round_trip.take()) {
+            // A short reply arrives in one piece.
+            (Side::Upstream, _) => window.handle_first_byte(now, ticket.0),
+            (Side::Downstream, Some(round_trip)) => window.handle_round_trip(ticket.0, round_trip),
+            (Side::Downstream, None) => {}
+        }
+        window.end(now, ticket.0, is_ok);
+    }
+
+    /// The ticket of the reply that is being delivered.
+    pub(crate) fn answered_ticket(&self) -> Option<Ticket> {
+        self.answered
     }
 
     /// The slot and the recipient of this reply.
@@ -513,7 +556,7 @@ impl Conns {
 }
 
 impl Slot {
-    fn new(options: &ConnOptions<'_>, backoff: Backoff) -> Slot {
+    fn new(options: &ConnOptions<'_>, backoff: Backoff, path: PathId) -> Slot {
         Slot {
             source: options.source.clone(),
             side: options.side,
@@ -531,6 +574,8 @@ impl Slot {
             names_primaries: true,
             is_near: false,
             capabilities: Capabilities::default(),
+            path,
+            round_trip: None,
         }
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod context;
 mod fair_queue;
 pub(crate) mod feeds;
 pub(crate) mod leaving;
+pub(crate) mod paths;
 pub mod reserve;
 pub(crate) mod source;
 mod timers;
@@ -26,6 +27,7 @@ use self::budget::Budget;
 use self::conns::{Conns, Purpose};
 use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::leaving::Leaving;
+use self::paths::Paths;
 use self::source::Source;
 use self::timers::Timers;
 use super::event::{
@@ -98,6 +100,13 @@ impl Pipeline {
         }
     }
 
+    /// One of `shards` empty shards whose requests a control thread paces.
+    pub(crate) fn paced(config: PipelineConfig, shards: u16) -> Pipeline {
+        let mut pipeline = Pipeline::new(config);
+        pipeline.conns.paths = Paths::paced(shards);
+        pipeline
+    }
+
     /// One step: takes every input, runs the feeds concerned and starts the saves that are due.
     /// Returns when the next step is needed if no input comes first.
     pub(crate) fn advance(
@@ -124,7 +133,8 @@ impl Pipeline {
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
         let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
-        [watch, leaving, saves, dials, timer, starved, queued].into_iter().flatten().min()
+        let paced = self.conns.paths.end_step(now.mono, out);
+        [watch, leaving, saves, dials, timer, starved, queued, paced].into_iter().flatten().min()
     }
 
     /// Every feed as status shows it.
@@ -182,6 +192,11 @@ impl Pipeline {
             Input::Event(event) => self.handle_event(now, event, out),
             Input::Conn(ConnEvent::Capable(conn, it)) => self.conns.set_capabilities(conn, it),
             Input::Conn(ConnEvent::NoPrimary(to, cause)) => self.conns.handle_no_primary(to, cause),
+            Input::Conn(ConnEvent::ReplyBegun(ticket)) => {
+                self.conns.handle_reply_begun(now, ticket)
+            }
+            Input::Conn(ConnEvent::RoundTrip(conn, time)) => self.conns.set_round_trip(conn, time),
+            Input::Grant(grant) => self.conns.paths.handle_grant(&grant.0, grant.1),
             Input::Scanned(scanned) => self.conns.scanned = Some(scanned),
             Input::Conn(ConnEvent::Waited(id, waited)) => {
                 self.with_watches(now, out, |it, cx| it.handle_waited(cx, id, waited));
@@ -364,6 +379,7 @@ impl Pipeline {
         out: &mut Vec<Output>,
     ) {
         let Some(to @ (conn, waiter)) = self.conns.answered(ticket) else { return };
+        self.conns.end_transfer(now, conn, ticket, result.is_ok());
         match waiter.purpose {
             Purpose::Capture(token) => {
                 if result.is_ok() {
@@ -502,10 +518,11 @@ impl Pipeline {
         }
     }
 
-    /// Runs the ready feeds. Buffer memory goes to waiting feeds first, also what a turn frees.
+    /// Runs the ready feeds. Buffer memory goes to waiting feeds first, also what a turn frees. The
+    /// feeds that wait for room on a path come last, because no other feed can take that room.
     fn take_turns(&mut self, now: Now, out: &mut Vec<Output>) {
         self.serve_wait_queue(now, out);
-        while let Some(feed) = self.ready.pop_front() {
+        while let Some(feed) = self.ready.pop_front().or_else(|| self.conns.paths.poll_turn(now)) {
             self.turn(now, feed, out);
             if self.ready.is_empty() {
                 self.serve_wait_queue(now, out);

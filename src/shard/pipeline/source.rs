@@ -161,6 +161,12 @@ impl Source {
         let counters = |side| conns.of_source(key, side).filter_map(|conn| usage.tcp.get(&conn));
         counters(Side::Upstream).for_each(|it| sample.upstream += *it);
         counters(Side::Downstream).for_each(|it| sample.downstream += *it);
+        let is_link_full = |side| {
+            let first = conns.of_source(key, side).next();
+            first.is_some_and(|conn| conns.paths.is_link_full(conns.slot(conn).path))
+        };
+        sample.is_upstream_link_full = is_link_full(Side::Upstream);
+        sample.is_downstream_link_full = is_link_full(Side::Downstream);
         self.diagnosis.handle_sample(sample)
     }
 

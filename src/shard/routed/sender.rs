@@ -6,8 +6,10 @@ use crate::config::{DeliveryPlan, Settle};
 use crate::fanout::Failure as SendFailure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::fanout::queues::QueueId;
+use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
+use crate::pacing::PacedTransfer;
 use crate::shard::cluster::leader_cache::LeaderCache;
 use crate::shard::cluster::node_conns::{NodeConns, Wanted};
 use crate::shard::cluster::rotation::Dialer;
@@ -15,6 +17,9 @@ use crate::shard::event::{ConnError, ConnId, Failure};
 use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter};
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
+
+/// More queues than this that are ready to send do not make their sends any smaller.
+const MOST_COUNTED_QUEUES: usize = 16;
 
 /// Sends the producer's requests.
 pub(super) struct Sender {
@@ -96,14 +101,26 @@ impl Sender {
         };
         (self.down_since, self.unreachable) = (None, None);
         self.no_primary.take_if(|_| producer.is_empty());
-        producer.set_bounds(self.sizing.bounds());
         if let Some(once) = &mut producer.once {
             once.set_settle(self.settle.among(self.leaders.may_have_several(ctx, fallback)));
         }
-        while may_send && let Some(next) = producer.next(ctx.now.mono) {
+        let path = ctx.conns.slot(fallback).path;
+        let is_path_full = ctx.conns.paths.is_full(path);
+        loop {
+            let ready = producer.ready_queues(MOST_COUNTED_QUEUES);
+            let allowance = ctx.conns.paths.allowance(path, ready + self.sizing.outstanding());
+            producer.set_bounds(self.sizing.bounds(allowance, is_path_full));
+            let wanted_bytes = producer.pending_bytes() as u64;
+            if !may_send || (ready > 0 && !ctx.conns.paths.admit(path, self.feed, wanted_bytes)) {
+                return;
+            }
+            let Some(next) = producer.next(ctx.now.mono) else { return };
+            let mut transfer = None;
             if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request)
             {
-                self.sizing.handle_send(ctx.now, queue, record.len());
+                self.sizing.handle_send(ctx.now, queue, record.len(), is_path_full);
+                let bytes = (HEADER_LEN + record.len()) as u64;
+                transfer = Some(PacedTransfer { feed: self.feed, bytes, allowance });
             }
             let limit = match next.token {
                 Token::Send(_) => RESERVE_LEAST,
@@ -122,7 +139,11 @@ impl Sender {
                 .or_else(|| self.conns.pick(ctx, &self.leaders.dialer, wanted));
             let waiter =
                 Waiter { feed: self.feed, round: 0, purpose: Purpose::Capture(next.token) };
-            ctx.conns.send_request(conn.unwrap_or(fallback), next.request, limit, waiter, ctx.out);
+            let conn = conn.unwrap_or(fallback);
+            let ticket = ctx.conns.send_request(conn, next.request, limit, waiter, ctx.out);
+            if let Some(transfer) = transfer {
+                ctx.conns.paths.begin(path, ctx.now, ticket, transfer);
+            }
         }
     }
 

@@ -46,18 +46,24 @@ impl Sizing {
         }
     }
 
-    pub fn bounds(&self) -> SendBounds {
+    /// The bounds of a send for which the path allows `allowance` bytes. A batch above that is
+    /// split only on a full path, where it would lengthen a queue.
+    pub fn bounds(&self, allowance: u64, is_path_full: bool) -> SendBounds {
         let merged = self.size.bytes().max(self.batch).min(self.most);
         let split = match self.most > self.batch {
-            true if self.size.wants_probe() => SMALL as usize,
+            true if self.size.wants_probe() && !is_path_full => SMALL as usize,
             true if self.has_failed => 2 * self.batch as usize,
             _ => usize::MAX,
         };
         SendBounds {
-            merged: merged as usize,
-            split,
+            merged: merged.min(allowance) as usize,
+            split: if is_path_full { split.min(allowance as usize) } else { split },
             window_factor: (merged / self.batch.max(1)).max(1) as usize,
         }
+    }
+
+    pub fn outstanding(&self) -> usize {
+        self.outstanding.len()
     }
 
     /// How many connections the outstanding sends are worth.
@@ -67,8 +73,8 @@ impl Sizing {
         self.outstanding.len().min(if fills_long_path { usize::MAX } else { NEARBY_CONNECTIONS })
     }
 
-    pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize) {
-        let is_probe = self.size.wants_probe();
+    pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize, is_path_full: bool) {
+        let is_probe = self.size.wants_probe() && !is_path_full;
         self.outstanding.insert(queue, Sent { at: now, bytes: bytes as u64, is_probe });
     }
 

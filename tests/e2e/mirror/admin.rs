@@ -53,6 +53,34 @@ fn a_running_daemon_answers_every_path_and_no_other() {
 }
 
 #[test]
+fn status_and_metrics_count_the_bytes_on_the_wire_of_each_cluster() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 2);
+    rig.write_all(0..500);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    eventually(limit(), "the traffic of the copy", || {
+        let shown = daemon.status()?;
+        let source = &shown["sources"][0];
+        let bytes = |side: &str, field: &str| {
+            let mut clusters = shown["clusters"].as_array()?.iter();
+            Some(number(&clusters.find(|cluster| cluster["key"] == source[side])?[field]))
+        };
+        let copied = number(&source["totals"]["bytes"]);
+        when(
+            source["totals"]["messages"] == 1000
+                && bytes("from", "uncompressed_bytes")? > copied
+                && bytes("to", "uncompressed_bytes")? > copied
+                && bytes("from", "received_bytes")? > 0
+                && bytes("to", "sent_bytes")? > 0,
+        )
+    });
+    let metrics = daemon.get("/metrics").expect("metrics").1;
+    assert_eq!(metrics.matches("tidegate_cluster_received_bytes_total{cluster=").count(), 2);
+    daemon.stop();
+}
+
+#[test]
 fn a_pause_outlives_the_daemon_and_a_resume_copies_the_rest() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 2);

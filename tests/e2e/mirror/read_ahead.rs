@@ -10,7 +10,7 @@ use crate::support::{eventually, when};
 #[test]
 fn only_a_distant_backlog_gets_further_connections_and_only_up_to_the_cap() {
     // The control thread has up to two connections of its own.
-    each(&[(true, 12, 6..=11), (true, 4, 1..=3), (false, 12, 1..=3)], |(is_far, cap, expected)| {
+    each(&[(true, 12, 4..=11), (true, 4, 1..=3), (false, 12, 1..=3)], |(is_far, cap, expected)| {
         let Some(brokers) = loopbacks("a distant backlog") else { return };
         let rig = Rig::new(&brokers.pair, 1).with(|it| {
             it.source("max_batch_bytes", "4KiB").source("max_upstream_connections", *cap)

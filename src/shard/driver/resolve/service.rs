@@ -86,7 +86,7 @@ pub(super) fn start(look_up: Arc<LookUp>) -> io::Result<Handle> {
         Service { look_up, signal: signal.clone(), clusters, waiters, queued, running, pacers };
     let run = move || service.run(&taken, &inbox, socket);
     thread::Builder::new().name("resolver".into()).spawn(run)?;
-    Ok(Handle { requests, signal })
+    Ok(Handle { requests, signal, traffic: Default::default() })
 }
 
 impl Service {

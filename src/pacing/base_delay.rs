@@ -1,0 +1,110 @@
+//! How long a request takes while none of our own bytes wait in a queue.
+//!
+//! The least time that was seen is only an upper bound, and it becomes wrong when the route changes
+//! or when another user of the link keeps its queue filled. The controller therefore *drains* the
+//! path now and then, as BBR does: it lowers the budget for one round, and measures again.
+
+use std::time::Duration;
+
+use super::sample::{TransferSample, least};
+use crate::status::bottleneck::LONG_PATH;
+use crate::time::Millis;
+
+/// The queue that a long path is meant to have, as a part of its round trip and at least. Without
+/// any queue, the link would be idle whenever a request is a little late.
+const QUEUE_PART: f64 = 0.15;
+const LEAST_QUEUE: Duration = Duration::from_millis(5);
+/// The same on a short path. There the queue is usually inside the server, which works more
+/// efficiently with large requests.
+const SHORT_PATH_QUEUE: Duration = Duration::from_millis(50);
+/// The bytes of a request may take this long to pass, or up to six times as long to make up
+/// this many round trips. A partition has one send in flight, so the link is idle for one round
+/// trip after each.
+const LONGEST_TRANSFER: Duration = Duration::from_secs(1);
+pub(super) const LONGEST_ROUND_TRIPS: u32 = 20;
+/// The time between two drains of a full path.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(30);
+/// The same after a drain has found a longer delay, which may have been an accident.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A long queue that outlasts this many reductions of the budget may not be ours.
+const PATIENT_ROUNDS: u32 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct BaseDelay {
+    /// The round trip of one packet.
+    round_trip: Option<Duration>,
+    /// The latency of the fastest request, which includes the server's disk and replicas.
+    latency: Option<Duration>,
+    /// The time of the latest drain, or of the first sample.
+    measured_at: Option<Millis>,
+    has_risen: bool,
+    /// Consecutive rounds that have reduced the budget because of a long delay.
+    congested_rounds: u32,
+}
+
+impl BaseDelay {
+    pub fn round_trip(&self) -> Duration {
+        self.round_trip.or(self.latency).unwrap_or_default()
+    }
+
+    /// The time for which a request keeps no byte on the link, however small it is. The delay of a
+    /// send leaves out the server's time, and includes the queue that its own bytes form.
+    pub fn fixed_latency(&self, sample: &TransferSample) -> Duration {
+        let server_time = self.latency.unwrap_or_default().saturating_sub(self.round_trip());
+        sample.kernel_round_trip.map_or(self.round_trip(), |least| least + server_time)
+    }
+
+    /// The queueing delay that the controller aims at.
+    pub fn target_queue(&self) -> Duration {
+        match self.round_trip() {
+            short if short < LONG_PATH => SHORT_PATH_QUEUE,
+            long => long.mul_f64(QUEUE_PART).max(LEAST_QUEUE),
+        }
+    }
+
+    /// The latency above which requests are too large, whether or not a queue is visible. A proxy
+    /// on the way, for example, hides the queue from our kernel.
+    pub fn longest_latency(&self) -> Duration {
+        let round_trips = self.round_trip.unwrap_or_default() * LONGEST_ROUND_TRIPS;
+        self.latency.unwrap_or_default() + round_trips.clamp(LONGEST_TRANSFER, 6 * LONGEST_TRANSFER)
+    }
+
+    /// Takes the sample of an ordinary round, and returns its queueing delay.
+    pub fn handle_round(&mut self, now: Millis, sample: &TransferSample) -> Duration {
+        self.measured_at.get_or_insert(now);
+        let delay = self.delay_of(sample);
+        self.round_trip = least(self.round_trip, delay);
+        self.latency = least(self.latency, sample.least_latency);
+        delay.unwrap_or_default().saturating_sub(self.round_trip())
+    }
+
+    fn delay_of(&self, sample: &TransferSample) -> Option<Duration> {
+        sample.common_delay(2 * self.target_queue())
+    }
+
+    /// Notes whether the round has cut the budget because of a long delay.
+    pub fn note_congestion(&mut self, is_congested: bool) {
+        self.congested_rounds = if is_congested { self.congested_rounds + 1 } else { 0 };
+    }
+
+    /// Whether the next round should drain the path.
+    pub fn needs_drain(&self, now: Millis, is_full: bool) -> bool {
+        let age = now.since(self.measured_at.unwrap_or(now));
+        self.congested_rounds >= PATIENT_ROUNDS
+            || (is_full && age >= DRAIN_INTERVAL)
+            || (self.has_risen && age >= RECHECK_INTERVAL)
+    }
+
+    /// Takes the sample of a round that has drained the path.
+    pub fn handle_drain(&mut self, now: Millis, sample: &TransferSample) {
+        let expected = self.round_trip() + self.target_queue();
+        let delay = self.delay_of(sample);
+        *self = BaseDelay {
+            round_trip: delay.or(self.round_trip),
+            latency: sample.least_latency,
+            measured_at: Some(now),
+            has_risen: delay.is_some_and(|delay| delay > expected),
+            congested_rounds: 0,
+        };
+    }
+}

@@ -1,0 +1,100 @@
+//! Decides over how many connections a backlog is read from a distant cluster.
+//!
+//! The number follows from the bytes in flight, because each connection carries one range. That
+//! suffices unless losses keep the TCP windows far below the size of a range. The link then has no
+//! queue although requests take several round trips, and more connections are tried. They stay only
+//! if they raise the rate, because a link that drops its excess without queueing looks the same.
+
+use std::time::Duration;
+
+use super::RANGE_BYTES;
+use crate::time::Millis;
+
+/// While one request waits for its round trip, the others keep the link busy.
+const FEWEST: usize = 4;
+/// No configuration allows a shard more connections than this.
+const MOST_PER_SHARD: usize = 256;
+/// Ranges are in flight for about this many round trips before they count as slow.
+const ROUND_TRIPS_PER_RANGE: f64 = 4.0;
+/// New connections need this long to log in and to open their windows, or this many round trips.
+const TRIAL: Duration = Duration::from_millis(1500);
+const TRIAL_ROUND_TRIPS: u32 = 16;
+/// Twice the connections must raise the rate by this factor.
+const GAIN: f64 = 1.15;
+/// The pause after a trial without that gain.
+const HOLD: Duration = Duration::from_secs(30);
+
+/// What one round of the controller has shown.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PathLoad {
+    pub budget: f64,
+    /// Bytes per second.
+    pub rate: f64,
+    pub round_trip: Duration,
+    /// The link has a queue.
+    pub has_queue: bool,
+    /// Requests of the largest allowed size take more than two round trips.
+    pub has_slow_requests: bool,
+    pub shards: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ConnectionCount {
+    /// The number that the bytes in flight need.
+    for_bytes: usize,
+    /// The number that trials have found.
+    for_losses: usize,
+    /// The smoothed rate.
+    rate: f64,
+    period_ends_at: Millis,
+    /// What the rounds of the current period have shown.
+    had_queue: bool,
+    had_slow_requests: bool,
+    /// Set during a trial.
+    before_trial: Option<Baseline>,
+    held_until: Millis,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Baseline {
+    for_losses: usize,
+    rate: f64,
+}
+
+impl ConnectionCount {
+    /// The connections of all shards together.
+    pub fn total(&self) -> usize {
+        self.for_bytes.max(self.for_losses).max(FEWEST)
+    }
+
+    pub fn handle_round(&mut self, now: Millis, load: PathLoad) {
+        self.rate = self.rate.midpoint(load.rate);
+        let useful = self.rate.max(load.rate) * load.round_trip.as_secs_f64();
+        let bytes = load.budget.min(useful * ROUND_TRIPS_PER_RANGE);
+        self.for_bytes = (bytes / RANGE_BYTES as f64).ceil() as usize;
+        self.had_queue |= load.has_queue;
+        self.had_slow_requests |= load.has_slow_requests;
+        if now < self.period_ends_at {
+            return;
+        }
+        if self.period_ends_at != Millis(0) {
+            self.end_period(now, load.shards);
+        }
+        self.period_ends_at = now + TRIAL.max(load.round_trip * TRIAL_ROUND_TRIPS);
+        self.had_queue = false;
+        self.had_slow_requests = false;
+    }
+
+    fn end_period(&mut self, now: Millis, shards: usize) {
+        let failed = self.before_trial.take().filter(|before| self.rate < before.rate * GAIN);
+        if let Some(before) = failed {
+            self.for_losses = before.for_losses;
+            self.held_until = now + HOLD;
+        } else if self.had_queue || !self.had_slow_requests {
+            self.for_losses = self.for_losses.saturating_sub(1 + self.for_losses / 8);
+        } else if now >= self.held_until {
+            self.before_trial = Some(Baseline { for_losses: self.for_losses, rate: self.rate });
+            self.for_losses = (2 * self.total()).min(MOST_PER_SHARD * shards);
+        }
+    }
+}

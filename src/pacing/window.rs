@@ -1,0 +1,357 @@
+//! Keeps the requests of one shard on one path within the shard's [`Grant`], and times them.
+//!
+//! A feed first calls [`InFlightWindow::admit`], then sizes its request by
+//! [`InFlightWindow::allowance`], and then calls [`InFlightWindow::begin`]. A feed that is not
+//! admitted waits in a queue, and gets its turn through [`InFlightWindow::poll_turn`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::sample::{FinishedTransfer, TransferReport, TransferSample};
+use super::{Grant, SMALLEST_REQUEST, TcpRoundTrip, requests_within};
+use crate::batch::FeedId;
+use crate::time::{Millis, Now};
+
+/// The time between two reports while the budget limits no request.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// A request from this size on is taken to copy a backlog.
+const BULK_BYTES: u64 = SMALLEST_REQUEST / 2;
+/// The feeds of this many such requests count as competing for the grant.
+const RECENT_REQUESTS: usize = 12;
+
+/// A poll or a send that counts towards the budget.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PacedTransfer {
+    pub feed: FeedId,
+    /// The bytes of the send, or the expected bytes of the poll's reply.
+    pub bytes: u64,
+    /// The [`InFlightWindow::allowance`] by which the request was sized.
+    pub allowance: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RequestInFlight {
+    bytes: u64,
+    began_at: Now,
+    round: u32,
+    /// The bytes in flight when it began, its own included.
+    in_flight: u64,
+    delay: Option<Duration>,
+    kernel_round_trip: Option<Duration>,
+    is_limited: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct InFlightWindow {
+    grant: Grant,
+    /// By a number that rises with each request, so the first is the oldest.
+    requests: BTreeMap<u64, RequestInFlight>,
+    in_flight: u64,
+    /// How many of the requests have at least [`BULK_BYTES`].
+    bulk_requests: usize,
+    /// The feeds of the latest such requests, and how many of them differ.
+    recent_feeds: VecDeque<FeedId>,
+    distinct_feeds: usize,
+    queue: VecDeque<FeedId>,
+    queued: BTreeSet<FeedId>,
+    /// The feed that has been taken from the queue, until it begins a request.
+    turn_of: Option<FeedId>,
+    /// What the previous request left of its allowance, because it ended with a whole batch. The
+    /// next one may use it, so that the mean size equals the allowance.
+    remainder: u64,
+    /// The latest [`Grant::turn`] that was used or declined, and the latest reported as over.
+    used_turn: u32,
+    ended_turn: u32,
+    /// The controller knows that the shard waits for a turn.
+    has_asked_for_turn: bool,
+    /// Of the requests that began in the current round.
+    sample: TransferSample,
+    unreported: Unreported,
+    /// See [`TransferReport`].
+    mean_in_flight: u64,
+    reported_at: Millis,
+}
+
+/// The requests of any round that have ended since the latest report.
+#[derive(Debug, Default)]
+struct Unreported {
+    bytes: f64,
+    /// The sum of their bytes times the bytes in flight.
+    weighted_in_flight: f64,
+    was_limited: bool,
+}
+
+impl InFlightWindow {
+    pub fn new(grant: Grant) -> InFlightWindow {
+        InFlightWindow {
+            grant,
+            requests: BTreeMap::new(),
+            in_flight: 0,
+            bulk_requests: 0,
+            recent_feeds: VecDeque::new(),
+            distinct_feeds: 0,
+            queue: VecDeque::new(),
+            queued: BTreeSet::new(),
+            turn_of: None,
+            remainder: 0,
+            used_turn: 0,
+            ended_turn: 0,
+            has_asked_for_turn: false,
+            unreported: Unreported::default(),
+            mean_in_flight: 0,
+            sample: TransferSample::default(),
+            reported_at: Millis(0),
+        }
+    }
+
+    pub fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    pub fn handle_grant(&mut self, grant: Grant) {
+        if grant.round != self.grant.round {
+            self.sample = TransferSample::default();
+        }
+        self.has_asked_for_turn &= grant.turn == self.grant.turn;
+        self.grant = grant;
+    }
+
+    /// Whether the feed may begin a request now. If not, it joins the queue. A feed that wants only
+    /// a few bytes goes to the front, so that a new message does not wait for others' backlogs.
+    pub fn admit(&mut self, feed: FeedId, wanted_bytes: u64) -> bool {
+        let is_next = self.queue.is_empty() || self.turn_of == Some(feed);
+        if (is_next && self.has_room()) || self.in_flight.saturating_add(wanted_bytes) < BULK_BYTES
+        {
+            return true;
+        }
+        if self.queued.insert(feed) {
+            match wanted_bytes < BULK_BYTES {
+                true => self.queue.push_front(feed),
+                false => self.queue.push_back(feed),
+            }
+        }
+        false
+    }
+
+    pub fn is_queued(&self, feed: FeedId) -> bool {
+        self.queued.contains(&feed)
+    }
+
+    /// The most bytes for the next request. The feed could make `side_by_side` requests at once.
+    pub fn allowance(&self, side_by_side: usize) -> u64 {
+        let competitors = (self.bulk_requests + self.queue.len() + 1).max(self.distinct_feeds);
+        let competitors = competitors.max(side_by_side) as u64;
+        let requests =
+            competitors.min(requests_within(self.grant.bytes, self.grant.efficient_request));
+        let even_part = (self.grant.bytes / requests).max(SMALLEST_REQUEST);
+        even_part + self.remainder.min(even_part / 2)
+    }
+
+    /// The grant may be exceeded by up to one request, so a message of any size can pass.
+    fn has_room(&self) -> bool {
+        if let Some(turn) = self.grant.turn {
+            return turn != self.used_turn;
+        }
+        let mean_size = self.in_flight / self.requests.len().max(1) as u64;
+        self.in_flight + mean_size.min(self.grant.bytes) / 4 < self.grant.bytes
+    }
+
+    /// A request goes out. `number` must exceed that of every earlier one.
+    pub fn begin(&mut self, now: Now, number: u64, transfer: PacedTransfer) {
+        let PacedTransfer { feed, bytes, allowance } = transfer;
+        let fills_allowance = bytes >= allowance / 3;
+        let has_waited = self.turn_of.take_if(|waiter| *waiter == feed).is_some();
+        if fills_allowance {
+            self.remainder = allowance.saturating_sub(bytes);
+        }
+        self.in_flight += bytes;
+        if self.in_flight >= BULK_BYTES {
+            self.used_turn = self.grant.turn.unwrap_or(self.used_turn);
+        }
+        if bytes >= BULK_BYTES {
+            self.bulk_requests += 1;
+            self.note_competitor(feed);
+        }
+        let request = RequestInFlight {
+            bytes,
+            began_at: now,
+            round: self.grant.round,
+            in_flight: self.in_flight,
+            delay: None,
+            kernel_round_trip: None,
+            is_limited: has_waited || fills_allowance,
+        };
+        self.requests.insert(number, request);
+    }
+
+    fn note_competitor(&mut self, feed: FeedId) {
+        self.distinct_feeds += usize::from(!self.recent_feeds.contains(&feed));
+        self.recent_feeds.push_back(feed);
+        if self.recent_feeds.len() > RECENT_REQUESTS
+            && let Some(oldest) = self.recent_feeds.pop_front()
+        {
+            self.distinct_feeds -= usize::from(!self.recent_feeds.contains(&oldest));
+        }
+    }
+
+    /// The first byte of the reply to a poll has arrived. Its delay is one round trip.
+    pub fn handle_first_byte(&mut self, now: Now, number: u64) {
+        if let Some(request) = self.requests.get_mut(&number) {
+            request.delay.get_or_insert(now.since(request.began_at));
+        }
+    }
+
+    /// TCP has measured this round trip while it carried a send.
+    pub fn handle_round_trip(&mut self, number: u64, round_trip: TcpRoundTrip) {
+        if let Some(request) = self.requests.get_mut(&number) {
+            request.delay = Some(round_trip.smoothed);
+            request.kernel_round_trip = Some(round_trip.least);
+        }
+    }
+
+    /// A request has ended. One that has failed says nothing about the path.
+    pub fn end(&mut self, now: Now, number: u64, has_succeeded: bool) {
+        if let Some(request) = self.remove(number).filter(|_| has_succeeded) {
+            self.record(now, request);
+        }
+    }
+
+    fn remove(&mut self, number: u64) -> Option<RequestInFlight> {
+        let request = self.requests.remove(&number)?;
+        self.in_flight -= request.bytes;
+        self.bulk_requests -= usize::from(request.bytes >= BULK_BYTES);
+        Some(request)
+    }
+
+    fn record(&mut self, now: Now, request: RequestInFlight) {
+        let RequestInFlight { bytes, in_flight, delay, kernel_round_trip, is_limited, .. } =
+            request;
+        self.unreported.bytes += bytes as f64;
+        self.unreported.weighted_in_flight += bytes as f64 * in_flight as f64;
+        self.unreported.was_limited |= is_limited;
+        if request.round == self.grant.round {
+            let latency = now.since(request.began_at);
+            self.sample.record(FinishedTransfer { bytes, latency, delay, kernel_round_trip });
+            self.sample.was_limited |= is_limited;
+        }
+    }
+
+    /// The next waiting feed, if there is room for it. It must take its turn before the next call.
+    pub fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
+        self.turn_of = None;
+        while self.poll_timeout().is_some_and(|at| at <= now.mono)
+            && let Some(&number) = self.requests.keys().next()
+            && let Some(overdue) = self.remove(number)
+        {
+            self.record(now, overdue);
+        }
+        self.queue.front().filter(|_| self.has_room())?;
+        self.turn_of = self.queue.pop_front();
+        self.turn_of.inspect(|feed| _ = self.queued.remove(feed))
+    }
+
+    /// When the oldest request is overdue, if a feed or another shard may be waiting for it.
+    pub fn poll_timeout(&self) -> Option<Millis> {
+        let is_awaited = !self.queue.is_empty() || self.used_turn != self.ended_turn;
+        let oldest = self.requests.values().next().filter(|_| is_awaited)?;
+        Some(oldest.began_at.mono + self.grant.overdue_after)
+    }
+
+    /// The report for the controller, if one is due. Call it after [`InFlightWindow::poll_turn`]
+    /// has returned `None`. A trickle of messages is not worth a report.
+    pub fn poll_report(&mut self, now: Millis) -> Option<TransferReport> {
+        // A turn that no feed has taken is passed on.
+        self.used_turn = self.grant.turn.unwrap_or(self.used_turn);
+        let is_between_turns = self.in_flight < BULK_BYTES || self.used_turn == self.ended_turn;
+        let ends_turn = is_between_turns && self.used_turn != self.ended_turn;
+        let wants_turn = is_between_turns && self.grant.turn.is_some() && !self.queue.is_empty();
+        let (least_bytes, interval) = match self.unreported.was_limited {
+            true => (1, self.grant.report_interval),
+            false => (SMALLEST_REQUEST, IDLE_REPORT_INTERVAL),
+        };
+        let has_news =
+            self.unreported.bytes >= least_bytes as f64 && now.since(self.reported_at) >= interval;
+        if !(has_news || ends_turn || (wants_turn && !self.has_asked_for_turn)) {
+            return None;
+        }
+        let unreported = std::mem::take(&mut self.unreported);
+        if unreported.bytes > 0.0 {
+            self.mean_in_flight = (unreported.weighted_in_flight / unreported.bytes) as u64;
+        }
+        if ends_turn {
+            self.ended_turn = self.used_turn;
+        }
+        // The controller already has a request that was reported before.
+        let is_new_wish = wants_turn && !std::mem::replace(&mut self.has_asked_for_turn, true);
+        self.reported_at = now;
+        Some(TransferReport {
+            round: self.grant.round,
+            sample: std::mem::take(&mut self.sample),
+            in_flight: self.mean_in_flight,
+            was_limited: unreported.was_limited,
+            ended_turn: self.ended_turn,
+            wants_turn: is_new_wish,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pacing::{Direction, PathController};
+    use crate::time::UnixMicros;
+
+    fn at(millis: u64) -> Now {
+        Now { mono: Millis(millis), wall: UnixMicros(millis * 1000) }
+    }
+
+    fn window_of(bytes: u64) -> InFlightWindow {
+        let first = PathController::new(Direction::Write, 1).grant(Millis(0), 0);
+        InFlightWindow::new(Grant { bytes, ..first })
+    }
+
+    fn begin(window: &mut InFlightWindow, number: u64, bytes: u64) {
+        let transfer = PacedTransfer { feed: FeedId(0), bytes, allowance: window.allowance(4) };
+        window.begin(at(0), number, transfer);
+    }
+
+    #[test]
+    fn a_message_above_the_budget_goes_alone_and_a_small_request_is_served_first() {
+        let mut window = window_of(100_000);
+        assert!(window.admit(FeedId(0), 5_000_000));
+        begin(&mut window, 1, 5_000_000);
+        assert!(!window.admit(FeedId(1), 1_000_000));
+        assert!(!window.admit(FeedId(2), 100));
+        assert_eq!(window.poll_turn(at(10)), None);
+
+        window.end(at(20), 1, true);
+        assert!(!window.admit(FeedId(0), 5_000_000), "others have waited longer");
+        let order: Vec<_> = std::iter::from_fn(|| window.poll_turn(at(20))).collect();
+        assert_eq!(order, [FeedId(2), FeedId(1), FeedId(0)]);
+    }
+
+    #[test]
+    fn a_request_without_an_answer_stops_holding_up_the_others() {
+        let mut window = window_of(100_000);
+        begin(&mut window, 1, 100_000);
+        assert!(!window.admit(FeedId(1), 100_000));
+        let overdue_at = window.poll_timeout().unwrap();
+        assert_eq!(window.poll_turn(at(overdue_at.0 - 1)), None);
+        assert_eq!(window.poll_turn(at(overdue_at.0)), Some(FeedId(1)));
+        window.end(at(10_000), 1, false);
+        assert_eq!((window.in_flight, window.bulk_requests), (0, 0));
+    }
+
+    #[test]
+    fn requests_that_end_with_whole_batches_use_their_allowance_on_average() {
+        let (mut window, batch) = (window_of(1_500_000), 139_000);
+        let mut total = 0;
+        for number in 0..100 {
+            let allowance = window.allowance(4);
+            begin(&mut window, number, allowance / batch * batch);
+            window.end(at(1), number, true);
+            total += allowance / batch * batch;
+        }
+        assert!(total.abs_diff(100 * 375_000) < batch, "{total}");
+    }
+}

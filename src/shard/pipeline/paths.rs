@@ -1,0 +1,110 @@
+//! The shard's [`InFlightWindow`] for each direction of the path to each cluster.
+//!
+//! A pipeline is paced only if a control thread answers its reports. Without one, as in a program
+//! that runs a pipeline by itself, every request is admitted at its full size.
+
+use crate::batch::FeedId;
+use crate::pacing::{Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
+use crate::shard::event::{Output, Ticket};
+use crate::time::{Millis, Now};
+
+/// The connections over which a pipeline without pacing reads a distant backlog.
+const UNPACED_CONNECTIONS: usize = 20;
+
+/// Identifies a path on one shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PathId(usize);
+
+#[derive(Debug, Default)]
+pub(crate) struct Paths {
+    /// The number of the daemon's shards, if they are paced.
+    shards: Option<u16>,
+    keys: Vec<PathKey>,
+    /// In the order of `keys`. It is empty without pacing.
+    windows: Vec<InFlightWindow>,
+}
+
+impl Paths {
+    /// The paths of one of `shards` paced shards.
+    pub fn paced(shards: u16) -> Paths {
+        Paths { shards: Some(shards), ..Paths::default() }
+    }
+
+    /// A new path begins with the grant that a new controller gives to every shard.
+    pub(super) fn id_of(&mut self, key: &PathKey) -> PathId {
+        if let Some(index) = self.keys.iter().position(|known| known == key) {
+            return PathId(index);
+        }
+        let first_grant = |shards| PathController::new(key.direction, shards).grant(Millis(0), 0);
+        self.windows.extend(self.shards.map(first_grant).map(InFlightWindow::new));
+        self.keys.push(key.clone());
+        PathId(self.keys.len() - 1)
+    }
+
+    pub(super) fn window(&mut self, path: PathId) -> Option<&mut InFlightWindow> {
+        self.windows.get_mut(path.0)
+    }
+
+    pub(super) fn handle_grant(&mut self, key: &PathKey, grant: Grant) {
+        let path = self.id_of(key);
+        if let Some(window) = self.window(path) {
+            window.handle_grant(grant);
+        }
+    }
+
+    /// See [`InFlightWindow::admit`].
+    pub fn admit(&mut self, path: PathId, feed: FeedId, wanted_bytes: u64) -> bool {
+        self.window(path).is_none_or(|window| window.admit(feed, wanted_bytes))
+    }
+
+    /// See [`InFlightWindow::allowance`].
+    pub fn allowance(&self, path: PathId, side_by_side: usize) -> u64 {
+        self.windows.get(path.0).map_or(u64::MAX, |window| window.allowance(side_by_side))
+    }
+
+    /// Counts the request with this ticket as in flight until its reply.
+    pub fn begin(&mut self, path: PathId, now: Now, ticket: Ticket, transfer: PacedTransfer) {
+        if let Some(window) = self.window(path) {
+            window.begin(now, ticket.0, transfer);
+        }
+    }
+
+    /// Whether the feed waits for room on this path.
+    pub fn is_queued(&self, path: PathId, feed: FeedId) -> bool {
+        self.windows.get(path.0).is_some_and(|window| window.is_queued(feed))
+    }
+
+    fn grant(&self, path: PathId) -> Option<&Grant> {
+        self.windows.get(path.0).map(InFlightWindow::grant)
+    }
+
+    /// See [`Grant::connections`].
+    pub fn connections(&self, path: PathId) -> usize {
+        self.grant(path).map_or(UNPACED_CONNECTIONS, |grant| grant.connections)
+    }
+
+    /// See [`Grant::is_full`].
+    pub fn is_full(&self, path: PathId) -> bool {
+        self.grant(path).is_some_and(|grant| grant.is_full)
+    }
+
+    /// See [`Grant::is_link_full`].
+    pub fn is_link_full(&self, path: PathId) -> bool {
+        self.grant(path).is_some_and(|grant| grant.is_link_full)
+    }
+
+    /// The next feed for which a window has room. It must take its turn before the next call.
+    pub(super) fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
+        self.windows.iter_mut().find_map(|window| window.poll_turn(now))
+    }
+
+    /// Sends the reports that are due. Returns when [`Paths::poll_turn`] is due without an input.
+    pub(super) fn end_step(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+        for (key, window) in self.keys.iter().zip(&mut self.windows) {
+            if let Some(report) = window.poll_report(now) {
+                out.push(Output::Transfers(Box::new((key.clone(), report))));
+            }
+        }
+        self.windows.iter().filter_map(InFlightWindow::poll_timeout).min()
+    }
+}
