@@ -1,15 +1,15 @@
 //! The columns of a block's body, the numbers in them, and their compression.
 //!
 //! A body has its columns in the order of [`Column`], and leaves out empty ones at its end. Each
-//! begins with a number: twice its length, plus 1 if it is compressed. A compressed column goes on
-//! with the length of a zstd frame and that frame, and any other with its bytes. Numbers are
-//! LEB128, and differences are zigzag-encoded first, so that small negative ones are short too.
+//! begins with a number: four times its length, plus its [`Form`]. Numbers are LEB128, and
+//! differences are zigzag-encoded first, so that small negative ones are short too.
 
 use std::ops::{Index, IndexMut};
 
 use zstd::zstd_safe::{self, CCtx, DCtx};
 
 use super::block::UnpackError;
+use super::effort::Effort;
 
 /// A shorter column is not worth the header of a zstd frame and the time to set up its tables.
 const MIN_COMPRESSED_LEN: usize = 128;
@@ -47,6 +47,25 @@ pub(super) enum Column {
 }
 
 const COLUMN_COUNT: usize = Column::UserHeaders as usize + 1;
+
+/// What follows the length of a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    /// Its bytes.
+    Raw = 0,
+    /// The length of a zstd frame, and that frame.
+    Zstd = 1,
+    /// The one byte that it repeats.
+    Constant = 2,
+    /// Its least byte, and for each byte four bits with the distance from that, low bits first.
+    Nibbles = 3,
+}
+
+impl Form {
+    fn write(self, column: &[u8], out: &mut Vec<u8>) {
+        write_number(out, (column.len() as u64) << 2 | self as u64);
+    }
+}
 
 /// One step of the layout. It is written as one number: four times its count, plus its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,28 +132,41 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    /// Appends the columns to `out`, each compressed if there is a `level` and that saves bytes.
-    pub(super) fn write(
-        &mut self,
-        columns: &Columns<Vec<u8>>,
-        level: Option<i32>,
-        out: &mut Vec<u8>,
-    ) {
+    /// Appends the columns to `out`.
+    pub(super) fn write(&mut self, columns: &Columns<Vec<u8>>, effort: Effort, out: &mut Vec<u8>) {
         let used = columns.0.iter().rposition(|column| !column.is_empty());
         for (nth, column) in columns.0.iter().enumerate().take(used.map_or(0, |last| last + 1)) {
-            let is_text = nth == Column::Payloads as usize || nth == Column::UserHeaders as usize;
-            let level = level.and_then(|level| match (is_text, looks_random(column)) {
-                (true, false) => Some(level),
-                (true, true) => Some(REPEATS_ONLY_LEVEL),
-                (false, false) => Some(FIELD_LEVEL),
-                (false, true) => None,
-            });
-            let frame = level.and_then(|level| self.compress(column, level));
-            write_number(out, (column.len() as u64) << 1 | u64::from(frame.is_some()));
-            if let Some(frame) = frame {
-                write_number(out, frame.len() as u64);
+            if nth == Column::Payloads as usize || nth == Column::UserHeaders as usize {
+                let level = |level| if looks_random(column) { REPEATS_ONLY_LEVEL } else { level };
+                self.write_compressed(column, effort.zstd_level().map(level), out);
+            } else if column.len() > 1 && column[1..] == column[..column.len() - 1] {
+                Form::Constant.write(column, out);
+                out.push(column[0]);
+            } else if nth == Column::PayloadLengths as usize
+                && effort <= Effort::Fast
+                && let Some(least) = nibble_base(column)
+            {
+                // zstd would save a tenth of a byte for each message, in a twentieth of all time.
+                Form::Nibbles.write(column, out);
+                out.push(least);
+                let pack = |pair: &[u8]| (pair[0] - least) | (pair[pair.len() - 1] - least) << 4;
+                out.extend(column.chunks(2).map(pack));
+            } else {
+                let level = effort.zstd_level().filter(|_| !looks_random(column));
+                self.write_compressed(column, level.map(|_| FIELD_LEVEL), out);
             }
-            out.extend_from_slice(frame.unwrap_or(column));
+        }
+    }
+
+    /// Appends a zstd frame if there is a `level` and that saves bytes, and else the column itself.
+    fn write_compressed(&mut self, column: &[u8], level: Option<i32>, out: &mut Vec<u8>) {
+        if let Some(frame) = level.and_then(|level| self.compress(column, level)) {
+            Form::Zstd.write(column, out);
+            write_number(out, frame.len() as u64);
+            out.extend_from_slice(frame);
+        } else {
+            Form::Raw.write(column, out);
+            out.extend_from_slice(column);
         }
     }
 
@@ -148,6 +180,13 @@ impl Compressor {
         let len = self.context.compress(&mut self.frame, column, level).ok()?;
         (len + 3 < column.len()).then_some(&self.frame)
     }
+}
+
+/// The least byte of a column that is shorter in the form [`Form::Nibbles`].
+fn nibble_base(column: &[u8]) -> Option<u8> {
+    let least = column.iter().copied().fold(u8::MAX, u8::min);
+    let most = column.iter().copied().fold(0, u8::max);
+    (column.len() > 3 && most - least < 16).then_some(least)
 }
 
 /// Whether a sample has all byte values about equally often, as random ids and payloads that are
@@ -199,18 +238,31 @@ impl Decompressor {
                 break;
             }
             let number = body.length()?;
-            let len = number >> 1;
-            if number & 1 == 0 {
+            let len = number >> 2;
+            let form = [Form::Raw, Form::Zstd, Form::Constant, Form::Nibbles][number & 3];
+            if form == Form::Raw {
                 column.0 = body.bytes(len)?;
                 continue;
             }
-            let frame_len = body.length()?;
             let room = free.split_off_mut(..len).ok_or(UnpackError::Columns)?;
-            match self.context.decompress(room, body.bytes(frame_len)?) {
-                Ok(filled) if filled == len => column.0 = room,
-                Ok(_) => return Err(UnpackError::Columns),
-                Err(code) => return Err(UnpackError::Compression(zstd_safe::get_error_name(code))),
+            if form == Form::Zstd {
+                let frame_len = body.length()?;
+                let filled = self.context.decompress(room, body.bytes(frame_len)?);
+                let failure = |code| UnpackError::Compression(zstd_safe::get_error_name(code));
+                if filled.map_err(failure)? != len {
+                    return Err(UnpackError::Columns);
+                }
+            } else {
+                room.fill(body.byte()?);
             }
+            if form == Form::Nibbles {
+                for (pair, nibbles) in room.chunks_mut(2).zip(body.bytes(len.div_ceil(2))?) {
+                    for (byte, distance) in pair.iter_mut().zip([nibbles & 15, nibbles >> 4]) {
+                        *byte = byte.wrapping_add(distance);
+                    }
+                }
+            }
+            column.0 = room;
         }
         if body.is_empty() { Ok(columns) } else { Err(UnpackError::Columns) }
     }

@@ -89,7 +89,9 @@ fn write_blocks(
             NextBlock::Incomplete => break,
             NextBlock::Plain => scanner.take_plain(window),
             // The scanner keeps its place among the messages, because the effort may rise.
-            NextBlock::Pieces if effort == Effort::Plain => scanner.take_pieces(window, |_| {}),
+            NextBlock::Pieces if effort == Effort::Plain => {
+                scanner.take_pieces(window, |piece| piece.whole_len())
+            }
             NextBlock::Pieces => {
                 packed += write_columns(scanner, window, effort, out);
                 continue;
@@ -107,7 +109,7 @@ fn write_columns(scanner: &mut Scanner, window: &[u8], effort: Effort, out: &mut
         splitter.clear();
         let len = scanner.take_pieces(window, |piece| splitter.add(piece));
         block::write_columns(&window[..len], out, |out| {
-            compressor.write(splitter.columns(), effort.zstd_level(), out);
+            compressor.write(splitter.columns(), effort, out);
         });
         len
     })

@@ -51,6 +51,12 @@ pub(super) fn message_len(bytes: &[u8]) -> Option<usize> {
     Some(payload.saturating_add(user_headers).saturating_add(MESSAGE_HEADER_LEN))
 }
 
+/// The message at the start of `bytes`, if they contain all of it.
+#[inline]
+pub(super) fn whole_message(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(..message_len(bytes)?)
+}
+
 /// The checksum that a whole message should begin with.
 #[inline]
 pub(super) fn message_checksum(message: &[u8]) -> u64 {
@@ -68,9 +74,9 @@ pub(super) fn record_checksum(header: &RecordHeader, messages: &[u8], hashed: &m
         hashed.extend_from_slice(&header[68..RECORD_RESERVED_AT]);
     }
     let mut rest = messages;
-    while let Some(len) = message_len(rest) {
-        hashed.extend_from_slice(&rest[..ID_AT]);
-        rest = rest.get(len..).unwrap_or_default();
+    while let Some(message) = whole_message(rest) {
+        hashed.extend_from_slice(&message[..ID_AT]);
+        rest = &rest[message.len()..];
     }
     XxHash3_64::oneshot(hashed)
 }

@@ -4,7 +4,7 @@
 //! costs bytes and loses nothing, because [`split`](super::split) verifies what it leaves out.
 
 use super::block::MAX_BLOCK_LEN;
-use super::record::{RECORD_HEADER_LEN, RecordHeader, message_len, record_len};
+use super::record::{RECORD_HEADER_LEN, RecordHeader, message_len, record_len, whole_message};
 use super::tracker::{COMMAND_REPLY, COMMAND_REQUEST, Direction, Frame, FrameTracker};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, OP_SEND};
 
@@ -30,7 +30,8 @@ pub(super) enum Piece<'a> {
     /// Bytes without a known structure, such as a part of a message that is larger than a block.
     Content(&'a [u8]),
     /// Consecutive messages of one record, with its header if that comes right before them. The
-    /// reserved bytes of that header are zero.
+    /// reserved bytes of that header are zero. The last message may be incomplete, and is then not
+    /// taken: whoever reads the messages finds that end, which saves a pass over them.
     Messages { header: Option<&'a RecordHeader>, messages: &'a [u8] },
 }
 
@@ -91,42 +92,49 @@ impl Scanner {
         taken
     }
 
-    /// Gives the pieces of one block to `each`, and returns their total length, which is not 0.
-    pub(super) fn take_pieces<'a>(
+    /// Gives the pieces of one block to `take`, which returns the [`Piece::whole_len`] of each.
+    /// Returns their total length, which is not 0.
+    pub(super) fn take_pieces(
         &mut self,
-        window: &'a [u8],
-        mut each: impl FnMut(Piece<'a>),
+        window: &[u8],
+        mut take: impl FnMut(Piece) -> usize,
     ) -> usize {
         let mut taken = 0;
         while taken < window.len() {
-            let rest = &window[taken..];
-            let Some(piece) = self.next_piece(rest, taken == 0) else { break };
-            let end = taken + piece.len();
+            let Some(len) = self.take_piece(&window[taken..], taken == 0, &mut take) else { break };
+            let end = taken + len;
             while taken < end {
                 taken += self.frames.advance(&window[taken..end]);
             }
-            each(piece);
         }
         taken
     }
 
-    /// The piece at the start of `rest`, or `None` if it is better left for the next block. There
-    /// is always a piece if it `is_first` in its block.
-    fn next_piece<'a>(&mut self, rest: &'a [u8], is_first: bool) -> Option<Piece<'a>> {
+    /// Takes the piece at the start of `rest`, or returns `None` if it is better left for the next
+    /// block. There is always a piece if it `is_first` in its block.
+    fn take_piece(
+        &mut self,
+        rest: &[u8],
+        is_first: bool,
+        take: &mut impl FnMut(Piece) -> usize,
+    ) -> Option<usize> {
         if self.frames.is_between_frames() {
             let frame = self.packable_frame(rest)?;
-            return (is_first || frame.size <= rest.len()).then(|| self.begin_frame(frame, rest));
+            let fits = is_first || frame.size <= rest.len();
+            return fits.then(|| take(self.begin_frame(frame, rest)));
         }
         if self.content_left == 0 {
-            if let Some(piece) = self.whole_messages(rest) {
-                return Some(piece);
+            let len = self.next_messages(rest).map_or(0, &mut *take);
+            if len > 0 {
+                self.record_left -= len;
+                return Some(len);
             }
             self.content_left = self.unstructured_len(rest, is_first)?;
         }
         let len = self.content_left.min(rest.len());
         self.content_left -= len;
         self.record_left = self.record_left.saturating_sub(len);
-        Some(Piece::Content(&rest[..len]))
+        Some(take(Piece::Content(&rest[..len])))
     }
 
     /// The frame that begins `bytes`, if it is of a kind that is known to carry no credentials.
@@ -170,24 +178,17 @@ impl Scanner {
         }
     }
 
-    /// Takes a record's header if one is next, and the messages of the record that `rest` holds.
-    fn whole_messages<'a>(&mut self, rest: &'a [u8]) -> Option<Piece<'a>> {
-        let mut header = None;
-        let mut rest = rest;
-        if self.record_left == 0 {
-            self.record_left = record_len(rest, self.frames.remaining())? - RECORD_HEADER_LEN;
-            header = rest.first_chunk();
-            rest = &rest[RECORD_HEADER_LEN..];
+    /// A record's header if one is next, and as much of the record's messages as `rest` holds.
+    fn next_messages<'a>(&mut self, rest: &'a [u8]) -> Option<Piece<'a>> {
+        let is_new = self.record_left == 0;
+        if is_new {
+            self.record_left = record_len(rest, self.frames.remaining())?;
         }
-        let mut len = self.record_left;
-        if len > rest.len() {
-            len = 0;
-            while let Some(next) = message_len(&rest[len..]).filter(|n| *n <= rest.len() - len) {
-                len += next;
-            }
-        }
-        self.record_left -= len;
-        (header.is_some() || len > 0).then_some(Piece::Messages { header, messages: &rest[..len] })
+        let bytes = &rest[..rest.len().min(self.record_left)];
+        Some(match bytes.split_first_chunk().filter(|_| is_new) {
+            Some((header, messages)) => Piece::Messages { header: Some(header), messages },
+            None => Piece::Messages { header: None, messages: bytes },
+        })
     }
 
     /// How many bytes to carry as content where no whole message is next. `None` ends the block,
@@ -199,17 +200,22 @@ impl Scanner {
         }
         match message_len(rest) {
             Some(len) if is_first || len > MAX_BLOCK_LEN => Some(len.min(self.record_left)),
-            _ => is_first.then_some(self.record_left),
+            _ => (is_first || self.record_left <= rest.len()).then_some(self.record_left),
         }
     }
 }
 
 impl Piece<'_> {
-    fn len(&self) -> usize {
+    /// The length without an incomplete last message.
+    pub(super) fn whole_len(&self) -> usize {
         match self {
             Piece::Framing(bytes) | Piece::Content(bytes) => bytes.len(),
             Piece::Messages { header, messages } => {
-                header.map_or(0, |header| header.len()) + messages.len()
+                let mut rest = *messages;
+                while let Some(message) = whole_message(rest) {
+                    rest = &rest[message.len()..];
+                }
+                header.map_or(0, |header| header.len()) + messages.len() - rest.len()
             }
         }
     }

@@ -4,8 +4,8 @@ use super::columns::{Column, Columns, Instruction, write_difference, write_numbe
 use super::record::{
     ID_AT, MESSAGE_HEADER_LEN, MESSAGE_RESERVED_AT, OFFSET_DELTA_AT, PAYLOAD_LEN_AT,
     RECORD_CHECKSUM_AT, RECORD_COUNT_AT, RECORD_COUNTERS_AT, RECORD_HEADER_LEN, RECORD_LENGTH_AT,
-    RECORD_TIMES_AT, RecordHeader, TIME_DELTA_AT, field, message_checksum, message_len,
-    record_checksum, u32_at, u64_at,
+    RECORD_TIMES_AT, RecordHeader, TIME_DELTA_AT, field, message_checksum, record_checksum, u32_at,
+    u64_at, whole_message,
 };
 use super::scan::Piece;
 
@@ -49,12 +49,17 @@ impl Splitter {
         &self.columns
     }
 
-    pub(super) fn add(&mut self, piece: Piece) {
+    /// Returns the [`Piece::whole_len`].
+    pub(super) fn add(&mut self, piece: Piece) -> usize {
         match piece {
             Piece::Framing(bytes) => self.add_framing(bytes),
             Piece::Content(bytes) => self.add_content(bytes),
-            Piece::Messages { header, messages } => self.add_messages(header, messages),
+            Piece::Messages { header, messages } => {
+                return header.map_or(0, |header| header.len())
+                    + self.add_messages(header, messages);
+            }
         }
+        piece.whole_len()
     }
 
     fn add_framing(&mut self, bytes: &[u8]) {
@@ -67,26 +72,29 @@ impl Splitter {
         self.columns[Column::Payloads].extend_from_slice(bytes);
     }
 
-    fn add_messages(&mut self, header: Option<&RecordHeader>, messages: &[u8]) {
+    /// Returns the length of the whole messages.
+    fn add_messages(&mut self, header: Option<&RecordHeader>, messages: &[u8]) -> usize {
         let mut run = self.split_run(messages);
         if let Some(header) = header {
             if run.count <= MAX_COMPUTED_COUNT && self.is_computable(header, run, messages) {
-                return self.add_record(header, run);
+                self.add_record(header, run);
+                return run.len;
             }
             self.add_framing(header);
         }
-        let mut rest = messages;
-        while !rest.is_empty() {
+        let mut added = 0;
+        loop {
             if run.count > 0 {
                 self.add_instruction(Instruction::Messages, run);
-                rest = &rest[run.len..];
+                added += run.len;
+            } else if let Some(damaged) = whole_message(&messages[added..]) {
+                // It keeps its checksum, so that its reader notices the damage.
+                self.add_content(damaged);
+                added += damaged.len();
             } else {
-                // This message is damaged. It keeps its checksum, so that its reader notices.
-                let len = message_len(rest).map_or(rest.len(), |len| len.min(rest.len()));
-                self.add_content(&rest[..len]);
-                rest = &rest[len..];
+                return added;
             }
-            run = self.split_run(rest);
+            run = self.split_run(&messages[added..]);
         }
     }
 
@@ -126,7 +134,7 @@ impl Splitter {
         let mut count = 0;
         let mut previous_time = 0;
         let mut rest = bytes;
-        while let Some(message) = message_len(rest).and_then(|len| rest.get(..len))
+        while let Some(message) = whole_message(rest)
             && let Some((header, data)) = message.split_first_chunk::<MESSAGE_HEADER_LEN>()
             && u32_at(header, OFFSET_DELTA_AT) == first_offset_delta.wrapping_add(count)
             && u64_at(header, MESSAGE_RESERVED_AT) == 0
@@ -154,7 +162,8 @@ impl Splitter {
     fn add_id(&mut self, id: u128) {
         let difference = id.wrapping_sub(self.previous_id).cast_signed();
         let zigzag = (difference << 1 ^ difference >> 127).cast_unsigned();
-        let unused = zigzag.leading_zeros() as usize / 8;
+        // A random id keeps all its bytes even if some are zero, so that all lengths are equal.
+        let unused = if zigzag >> 96 == 0 { zigzag.leading_zeros() as usize / 8 } else { 0 };
         // Copying a fixed length and taking some back is faster than copying a varying length.
         let ids = &mut self.columns[Column::Ids];
         ids.extend_from_slice(&zigzag.to_le_bytes());

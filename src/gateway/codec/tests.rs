@@ -13,6 +13,13 @@ use super::samples::{
 };
 use super::*;
 
+const LAYOUTS: [PollLayout; 4] = [
+    PollLayout::V0_9,
+    PollLayout::V0_10,
+    PollLayout::Fetch { partitions: 1 },
+    PollLayout::Fetch { partitions: 9 },
+];
+
 fn golden_folder(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
@@ -148,6 +155,22 @@ fn the_frames_of_a_real_server_survive_and_lose_their_checksums() {
 }
 
 #[test]
+fn a_message_costs_its_id_and_its_compressed_payload_in_every_layout() {
+    let messages = events(&mut Rng::with_seed(3), 3_000);
+    let payloads: Vec<u8> = messages.iter().flat_map(|message| message.payload.clone()).collect();
+    let floor = zstd::bulk::compress(&payloads, 1).unwrap().len() + 16 * messages.len();
+    let sent = send(&records(&messages, messages.len(), None));
+    assert!(packed_len(Requests, Effort::Fast, &sent) < floor + 2 * messages.len());
+    for (layout, batch) in LAYOUTS.into_iter().zip([1_000, 1, 10, 100]) {
+        let producer = (batch < 100).then_some(5 << 20);
+        let polled = poll_reply(layout, &records(&messages, batch, producer));
+        let len = packed_len(Replies, Effort::Fast, &polled);
+        // Batches of one fill five blocks with their headers, and zstd starts anew in each.
+        assert!(len < floor + 4 * messages.len(), "{layout:?}: {len} bytes, at least {floor}");
+    }
+}
+
+#[test]
 fn ids_that_count_up_and_repeated_user_headers_cost_almost_nothing() {
     let message = |nth: u128| SampleMessage {
         id: u128::MAX / 3 + nth,
@@ -261,11 +284,11 @@ fn blocks_beyond_the_limits_are_refused() {
     assert_eq!(block(1, 9, too_long, b""), UnpackError::OriginalLength(too_long));
     assert_eq!(block(1, 9, 8, b""), UnpackError::PackedLength { packed: 9, original: 8 });
     assert_eq!(block(0, 1, 1, b"x"), UnpackError::Hash);
-    // A column that announces 50 bytes and holds a megabyte, and one that announces the megabyte.
+    // A column that announces 30 bytes and holds a megabyte, and one that announces the megabyte.
     let bomb = zstd::bulk::compress(&vec![0; 1 << 20], 1).unwrap();
-    let body = [&[50 << 1 | 1, bomb.len() as u8][..], &bomb].concat();
+    let body = [&[30 << 2 | 1, bomb.len() as u8][..], &bomb].concat();
     assert!(matches!(block(1, body.len(), 1_000, &body), UnpackError::Compression(_)));
-    let body = [&[0x81, 0x80, 0x80, 0x01, bomb.len() as u8][..], &bomb].concat();
+    let body = [&[0x81, 0x80, 0x80, 0x02, bomb.len() as u8][..], &bomb].concat();
     assert_eq!(block(1, body.len(), 1_000, &body), UnpackError::Columns);
 }
 
