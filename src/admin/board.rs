@@ -52,6 +52,8 @@ pub(crate) struct Daemon {
     /// Set with `iggy_api`.
     pub runtime: Option<Arc<RuntimeApi>>,
     pub reloads: Arc<Reloads>,
+    /// The keys of the clusters that have a gateway.
+    pub gateway_clusters: Vec<String>,
 }
 
 impl Daemon {
@@ -74,7 +76,20 @@ impl Daemon {
         let requests = webhooks.map(|plan| (plan.key.clone(), Arc::default())).collect();
         let (started_at, runtime) = (wall_clock().0, RuntimeApi::new(config).map(Arc::new));
         let reloads = Arc::default();
-        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime, reloads }
+        let packed = config.access.iter().filter(|(_, access)| !access.gateways.is_empty());
+        let gateway_clusters = packed.map(|(key, _)| key.to_string()).collect();
+        Daemon {
+            version,
+            pid,
+            started_at,
+            shards,
+            sources,
+            requests,
+            routes,
+            runtime,
+            reloads,
+            gateway_clusters,
+        }
     }
 
     /// The same process with another configuration. Webhook sources keep their counters.

@@ -13,7 +13,7 @@ use super::bottleneck::FullLink;
 use super::group::Share;
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
 use super::snapshots::BlockedSince;
-use super::traffic::TrafficRates;
+use super::traffic::{ClusterTrafficReport, TrafficRates};
 use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
@@ -97,8 +97,7 @@ impl Deriver {
         mut statuses: Vec<ShardStatus>,
         findings: Vec<SourceFinding>,
     ) -> Overview {
-        let traffic = statuses.first_mut().map(|first| std::mem::take(&mut first.traffic));
-        let clusters = self.traffic.reports(now.mono, traffic.unwrap_or_default());
+        let clusters = self.cluster_reports(now, &mut statuses);
         let mut sources = SourceList::new(&self.info.sources);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
@@ -158,6 +157,16 @@ impl Deriver {
         }
         let (info, group) = (self.info.clone(), self.group.clone());
         Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
+    }
+
+    /// The first status carries the traffic of the whole daemon.
+    fn cluster_reports(
+        &mut self,
+        now: Now,
+        statuses: &mut [ShardStatus],
+    ) -> Vec<ClusterTrafficReport> {
+        let traffic = statuses.first_mut().map(|first| std::mem::take(&mut first.traffic));
+        self.traffic.reports(now.mono, traffic.unwrap_or_default(), &self.info.gateway_clusters)
     }
 
     pub(super) fn set_group(&mut self, group: Arc<GroupStatus>) {

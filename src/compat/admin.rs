@@ -207,8 +207,19 @@ impl From<&DaemonInfo> for Daemon {
     fn from(info: &DaemonInfo) -> Daemon {
         let DaemonInfo { version, pid, started_at, shards, sources } = info.clone();
         let sources = sources.into_iter().map(configured).collect();
-        let (requests, routes, runtime, reloads) = Default::default();
-        Daemon { version, pid, started_at, shards, sources, requests, routes, runtime, reloads }
+        let (requests, routes, runtime, reloads, gateway_clusters) = Default::default();
+        Daemon {
+            version,
+            pid,
+            started_at,
+            shards,
+            sources,
+            requests,
+            routes,
+            runtime,
+            reloads,
+            gateway_clusters,
+        }
     }
 }
 

@@ -89,6 +89,8 @@ function draw() {
   update(find("#sources .rows"), views.sources(status, history, source));
   update(find("#findings .list"), views.findings(status));
   update(find("#shards .rows"), views.shards(status));
+  find("#clusters").hidden = !status.clusters;
+  update(find("#clusters .rows"), status.clusters && views.clusters(status.clusters));
   drawGroup(status);
   find("#source").hidden = !source;
   if (!source) return;

@@ -262,6 +262,23 @@ export function owners(rows, filter) {
   ], rows, filter, (it) => [it.owner ?? "none", it.source, it.topic, it.partitions.join(" ")], "by owner");
 }
 
+/** The bytes on the wire since the daemon started, and what gateways have saved. */
+export function clusters(all) {
+  const gain = (show) => ({ compression }) => (compression ? show(compression) : muted("–"));
+  const gains = [
+    ["Ratio", "number", gain(({ ratio }) => `${ratio.toFixed(1)}×`)],
+    ["Saved", "number", gain(({ saved_bytes }) => bytes(saved_bytes))],
+  ];
+  return table([
+    ["Cluster", "", (cluster) => name(cluster.key)],
+    ["Sent", "number", (cluster) => bytes(cluster.sent_bytes)],
+    ["Received", "number", (cluster) => bytes(cluster.received_bytes)],
+    ["Sending", "number", (cluster) => `${bytes(cluster.sent_bytes_per_second)}/s`],
+    ["Receiving", "number", (cluster) => `${bytes(cluster.received_bytes_per_second)}/s`],
+    ...(all.some((cluster) => cluster.compression) ? gains : []),
+  ], all);
+}
+
 export function shards(status) {
   return table([
     ["Shard", "", (it) => it.shard],

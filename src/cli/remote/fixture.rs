@@ -91,3 +91,17 @@ pub fn member_report(mut source: Value, place: usize, owners: &[&[u32]], free: &
     });
     Report { group: serde_json::from_value(group).expect("a group"), ..report([source]) }
 }
+
+/// The report of a mirror from `east` to `west`, which is behind a gateway.
+pub fn gateway_report() -> Report {
+    let cluster = |key: &str, sent: u64, received: u64| {
+        json!({
+            "key": key, "sent_bytes": sent, "received_bytes": received,
+            "sent_bytes_per_second": 0.0, "received_bytes_per_second": 0.0,
+        })
+    };
+    let mut clusters = json!([cluster("east", 1024, 5 << 30), cluster("west", 1 << 30, 1024)]);
+    clusters[1]["compression"] = json!({"ratio": 5.04, "saved_bytes": 4_u64 << 30, "newer": 1});
+    let clusters = serde_json::from_value(clusters).expect("clusters");
+    Report { clusters, ..report([mirror(&[Some(0)], Some(1))]) }
+}

@@ -61,6 +61,15 @@ pub(super) struct ClusterTraffic {
     pub received_bytes: u64,
     pub sent_bytes_per_second: f64,
     pub received_bytes_per_second: f64,
+    /// Set for a cluster behind a gateway.
+    pub compression: Option<Compression>,
+}
+
+/// What a gateway has gained since the daemon started.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub(super) struct Compression {
+    pub ratio: f64,
+    pub saved_bytes: u64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -275,6 +284,11 @@ fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Text>>, D
 }
 
 impl Report {
+    /// Whether the daemon has reached any cluster through a gateway.
+    pub fn has_gateway(&self) -> bool {
+        self.clusters.iter().any(|cluster| cluster.compression.is_some())
+    }
+
     pub fn source(&self, key: &str) -> Result<&Source, Error> {
         self.sources.iter().find(|source| *source.key == *key).ok_or_else(|| {
             let keys: Vec<&str> = self.sources.iter().map(|source| &*source.key).collect();

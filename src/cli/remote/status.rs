@@ -147,7 +147,7 @@ fn readiness(source: &Source) -> Option<String> {
 mod tests {
     use serde_json::json;
 
-    use super::super::fixture::{capture, member_report, mirror, report, set};
+    use super::super::fixture::{capture, gateway_report, member_report, mirror, report, set};
     use super::*;
 
     #[test]
@@ -224,6 +224,20 @@ m1      orders  shop/events: 3";
         assert!(text.contains("orders  iggy  Running (standby)  -     - "), "{text}");
         assert!(!text.contains("to do"), "{text}");
         assert_eq!(exit(&status, &status.sources), Exit::Ok);
+    }
+
+    #[test]
+    fn the_ratio_and_the_bytes_saved_are_shown_only_with_a_gateway() {
+        let mut status = gateway_report();
+        let expected = "
+CLUSTER  SENT      RECEIVED  SENDING  RECEIVING  RATIO  SAVED
+east     1.00 KiB  5.00 GiB  0 B/s    0 B/s      -      -
+west     1.00 GiB  1.00 KiB  0 B/s    0 B/s      5.0x   4.00 GiB";
+        let shown = text(&status, &status.sources, None);
+        assert!(shown.ends_with(expected), "{shown}");
+        status.clusters.pop();
+        let shown = text(&status, &status.sources, None);
+        assert!(shown.contains("RECEIVING\neast") && shown.ends_with("0 B/s"), "{shown}");
     }
 
     #[test]

@@ -70,19 +70,35 @@ pub(super) fn backlogs(sources: &[Source]) -> Table {
     Table { head, rows: rows.map(Iterator::collect).collect() }
 }
 
-/// The bytes on the wire since the daemon started, and their current rates.
+/// The bytes on the wire since the daemon started, their current rates, and what gateways save.
 pub(super) fn traffic(report: &Report) -> Table {
     let per_second = |bytes: f64| format!("{}/s", HumanBytes(bytes as u64));
+    let has_gateway = report.has_gateway();
     let rows = report.clusters.iter().map(|cluster| {
-        vec![
+        let mut row = vec![
             cluster.key.to_string(),
             HumanBytes(cluster.sent_bytes).to_string(),
             HumanBytes(cluster.received_bytes).to_string(),
             per_second(cluster.sent_bytes_per_second),
             per_second(cluster.received_bytes_per_second),
-        ]
+        ];
+        match cluster.compression {
+            Some(gain) => {
+                row.extend([
+                    format!("{:.1}x", gain.ratio),
+                    HumanBytes(gain.saved_bytes).to_string(),
+                ]);
+            }
+            None if has_gateway => row.extend(["-", "-"].map(str::to_owned)),
+            None => {}
+        }
+        row
     });
-    Table { head: &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING"], rows: rows.collect() }
+    let head: &[&str] = match has_gateway {
+        true => &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING", "RATIO", "SAVED"],
+        false => &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING"],
+    };
+    Table { head, rows: rows.collect() }
 }
 
 /// The age, the size, the ETA and the retention headroom.

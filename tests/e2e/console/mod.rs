@@ -43,6 +43,7 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     shows_breakers_and_advice(&browser);
     shows_numbers_exactly(&browser);
     shows_a_bottleneck(&browser);
+    shows_what_a_gateway_saves(&browser);
     browser.resize(360, 600);
     browser.until("document.documentElement.scrollWidth <= innerWidth && innerWidth == 360");
     stays_within(&browser, &origin);
@@ -156,6 +157,22 @@ fn shows_a_bottleneck(browser: &Browser) {
         })()"#,
     );
     assert_eq!(shown, json!([null, "Limited byloss packets are lostTo go fasteruse BBR"]));
+}
+
+fn shows_what_a_gateway_saves(browser: &Browser) {
+    browser.shows("#clusters", "down");
+    assert_eq!(browser.eval("$$('#clusters th').length"), 5, "this daemon has no gateway");
+    let shown = browser.eval(
+        r#"(async () => {
+            const { clusters } = await import(new URL("console/views.js", location));
+            const direct = { key: "east", sent_bytes: 1, received_bytes: 2,
+                sent_bytes_per_second: 0, received_bytes_per_second: 0 };
+            const compression = { ratio: 5.04, saved_bytes: 4 * 2 ** 30 };
+            return [...clusters([direct, { ...direct, compression }]).rows]
+                .map((row) => [...row.cells].slice(5).map((cell) => cell.textContent));
+        })()"#,
+    );
+    assert_eq!(shown, json!([["Ratio", "Saved"], ["–", "–"], ["5.0×", "4 GiB"]]));
 }
 
 /// Values that a test cannot make a daemon reach.

@@ -1,4 +1,5 @@
-//! Draws a [`Screen`]. The code is pure. A small terminal loses the shards and the plots first.
+//! Draws a [`Screen`]. The code is pure. A small terminal loses the tables at the bottom and the
+//! plots first.
 
 use std::time::Duration;
 
@@ -20,9 +21,11 @@ use crate::cli::remote::tables::{self, Table, span};
 const KEYS: &str = "q quit   ↑↓ source   PgUp PgDn scroll";
 /// A longer cell is cut, so that one name cannot push the other columns out.
 const MAX_COLUMN_WIDTH: usize = 40;
-/// The terminal heights from which the plots and the shards are shown.
+/// The terminal heights from which the plots, the shards and the clusters are shown. With a gateway
+/// the clusters matter more, and are shown as soon as the shards are.
 const HEIGHT_FOR_PLOTS: u16 = 18;
 const HEIGHT_FOR_SHARDS: u16 = 24;
+const HEIGHT_FOR_CLUSTERS: u16 = 32;
 const PLOT_HEIGHT: u16 = 4;
 /// The title and the head of a table.
 const TABLE_CHROME: usize = 2;
@@ -41,20 +44,28 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
         table => ("Snapshots", table),
     };
     let behind_rows = if behind.rows.is_empty() { 0 } else { behind.rows.len() + TABLE_CHROME };
-    let [top, sources, backlog, plots, notes, details, shards, keys] = Layout::vertical([
-        Constraint::Length(at_most(height(std::slice::from_ref(&banner), area.width), 3)),
-        Constraint::Length(at_most(report.sources.len() + TABLE_CHROME, (area.height / 3).max(3))),
-        Constraint::Length(from(HEIGHT_FOR_PLOTS, at_most(behind_rows, area.height))),
-        Constraint::Length(from(HEIGHT_FOR_PLOTS, PLOT_HEIGHT)),
-        Constraint::Length(at_most(height(&problems, area.width), area.height / 3)),
-        Constraint::Fill(1),
-        Constraint::Length(from(
-            HEIGHT_FOR_SHARDS,
-            at_most(report.shards.len() + TABLE_CHROME, area.height / 5),
-        )),
-        Constraint::Length(1),
-    ])
-    .areas(area);
+    let traffic = tables::traffic(report);
+    let traffic_rows = if traffic.rows.is_empty() { 0 } else { traffic.rows.len() + TABLE_CHROME };
+    let traffic_from = if report.has_gateway() { HEIGHT_FOR_SHARDS } else { HEIGHT_FOR_CLUSTERS };
+    let [top, sources, backlog, plots, notes, details, clusters, shards, keys] =
+        Layout::vertical([
+            Constraint::Length(at_most(height(std::slice::from_ref(&banner), area.width), 3)),
+            Constraint::Length(at_most(
+                report.sources.len() + TABLE_CHROME,
+                (area.height / 3).max(3),
+            )),
+            Constraint::Length(from(HEIGHT_FOR_PLOTS, at_most(behind_rows, area.height))),
+            Constraint::Length(from(HEIGHT_FOR_PLOTS, PLOT_HEIGHT)),
+            Constraint::Length(at_most(height(&problems, area.width), area.height / 3)),
+            Constraint::Fill(1),
+            Constraint::Length(from(traffic_from, at_most(traffic_rows, area.height / 5))),
+            Constraint::Length(from(
+                HEIGHT_FOR_SHARDS,
+                at_most(report.shards.len() + TABLE_CHROME, area.height / 5),
+            )),
+            Constraint::Length(1),
+        ])
+        .areas(area);
     let mut selection = TableState::new().with_selected(screen.selected);
     let table = grid("Sources", &tables::sources(report, &report.sources), 0, usize::MAX);
     frame.render_stateful_widget(table, sources, &mut selection);
@@ -69,6 +80,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
         }
     }
     frame.render_widget(Paragraph::new(problems).wrap(Wrap { trim: false }), notes);
+    frame.render_widget(grid("Clusters", &traffic, 0, usize::MAX), clusters);
     frame.render_widget(grid("Shards", &tables::shards(report), 0, usize::MAX), shards);
     frame.render_widget(Line::styled(KEYS, Style::new().dim()), keys);
     if stale.is_some() {
@@ -171,7 +183,7 @@ mod tests {
     use super::super::screen::Update;
     use super::*;
     use crate::cli::remote::Error;
-    use crate::cli::remote::fixture::{capture, mirror, report, set, snapshotting};
+    use crate::cli::remote::fixture::{capture, gateway_report, mirror, report, set, snapshotting};
 
     fn update() -> Update {
         let mut orders = mirror(&[Some(40); 30], Some(1));
@@ -221,6 +233,17 @@ mod tests {
             0,
             &["all 3 tables 2 done 1,500 4,000 250 rows/s 10s", "reading 500"],
         );
+    }
+
+    #[test]
+    fn the_clusters_show_what_a_gateway_saves() {
+        let mut screen = Screen::new("unix:/run/t".into(), gateway_report());
+        let text = drawn(&screen, 0, (80, 24));
+        assert!(text.contains("west 1.00 GiB 1.00 KiB 0 B/s 0 B/s 5.0x 4.00 GiB"), "{text}");
+        screen.report.clusters.pop();
+        assert!(!drawn(&screen, 0, (80, 24)).contains("Clusters"));
+        let text = drawn(&screen, 0, (80, 40));
+        assert!(text.contains("RECEIVING east 1.00 KiB 5.00 GiB"), "{text}");
     }
 
     #[test]
