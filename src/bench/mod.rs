@@ -7,7 +7,6 @@ pub(crate) mod client;
 mod destination;
 mod drain;
 pub(crate) mod error;
-#[allow(dead_code, reason = "its users follow")]
 pub(crate) mod events;
 mod figures;
 mod file;
@@ -17,6 +16,7 @@ mod http;
 mod latency;
 pub(crate) mod null_sink;
 mod pace;
+mod pack;
 mod placement;
 mod poll;
 pub mod postgres;
@@ -84,6 +84,8 @@ pub(crate) enum Benchmark {
     Copy(relay::CopyArgs),
     /// Decode, route and batch rows in memory, for one destination and for many
     Route(route::RouteArgs),
+    /// Pack events as a gateway does, at each effort, side by side with zstd alone
+    Pack(pack::PackArgs),
     /// Route webhooks, side by side with an empty HTTP handler
     Http(http::HttpArgs),
     /// Poll a Postgres table, side by side with psql and with a capture
@@ -113,6 +115,7 @@ impl Benchmark {
             Self::Strain(args) => relay::strain::run(args),
             Self::Copy(args) => relay::run_copy(args),
             Self::Route(args) => route::run(args),
+            Self::Pack(args) => pack::run(args),
             Self::Http(args) => http::run(args),
             Self::Poll(args) => poll::run(args),
             Self::Snapshot(args) => snapshot::run(args),

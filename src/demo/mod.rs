@@ -12,9 +12,11 @@
 
 pub mod compare;
 mod failover;
+mod link;
 mod routing;
 mod summary;
 mod testbed;
+mod throttle;
 pub mod workload;
 
 use std::os::unix::process::ExitStatusExt;
@@ -90,6 +92,7 @@ impl DemoOptions {
         match &self.demo {
             Some(DemoCommand::Routing(args)) => routing::run(args),
             Some(DemoCommand::Failover(args)) => failover::run(args),
+            Some(DemoCommand::Link(args)) => link::run(args),
             None => run_between(&self.args, self.versions),
         }
     }
@@ -112,6 +115,8 @@ enum DemoCommand {
     /// Crash a primary that has a producer and a consumer group, cut over, fail back and cut over
     /// again, and check every report
     Failover(failover::FailoverArgs),
+    /// Mirror the same events over a slow link without and with a gateway, and print both rates
+    Link(link::LinkArgs),
 }
 
 /// Runs the demonstration; [`Exit::Ok`] only if nothing was lost, duplicated or reordered.

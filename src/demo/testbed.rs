@@ -151,14 +151,7 @@ impl Testbed {
 
     /// Compares all partitions; also returns the bytes of payloads and headers.
     pub fn compare(&self) -> Result<(Report, u64), BenchError> {
-        let (mut sum, mut bytes) = (Report::default(), 0);
-        for partition in self.partitions() {
-            let (upstream, size) = read(&self.upstream.control(), partition)?;
-            let (downstream, _) = read(&self.downstream.control(), partition)?;
-            sum.add(compare(&upstream, &downstream));
-            bytes += size;
-        }
-        Ok((sum, bytes))
+        compare_copy(&self.upstream.control(), &self.downstream(), self.partitions().end)
     }
 
     fn partitions(&self) -> Range<u32> {
@@ -201,6 +194,23 @@ fn target(live: u64, copied: f64, elapsed: Duration, kills: usize) -> u64 {
 /// Seven tenths of the messages are written before the mirror starts.
 fn backlog_of(total: u64) -> u64 {
     total * 7 / 10
+}
+
+/// Compares the partitions of the demo's topic on two brokers. It also returns the bytes of the
+/// payloads and headers upstream.
+pub(super) fn compare_copy(
+    upstream: &Control,
+    downstream: &Control,
+    partitions: u32,
+) -> Result<(Report, u64), BenchError> {
+    let (mut sum, mut bytes) = (Report::default(), 0);
+    for partition in 0..partitions {
+        let (originals, size) = read(upstream, partition)?;
+        let (copies, _) = read(downstream, partition)?;
+        sum.add(compare(&originals, &copies));
+        bytes += size;
+    }
+    Ok((sum, bytes))
 }
 
 fn read(control: &Control, partition: u32) -> Result<(Vec<Seen>, u64), BenchError> {

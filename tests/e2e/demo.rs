@@ -140,6 +140,24 @@ fn every_webhook_of_the_routing_demo_is_in_its_topic() {
 }
 
 #[test]
+fn the_link_demo_makes_two_exact_copies_and_the_gateway_saves_most_bytes() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let arguments = ["link", "--json", "--events", "4100", "--mbit", "20"];
+    let (ended, output) = end(demo(directory.path(), &arguments, &[]));
+    assert!(ended.status.success(), "{}: {output}", ended.status);
+    let result: Value = serde_json::from_str(&output).expect("one JSON object");
+    let [direct, packed] = ["without_gateway", "with_gateway"].map(|name| {
+        let run = &result[name];
+        assert!(run["exact"] == true && run["events_per_second"].as_f64() > Some(0.0), "{result}");
+        run["link_bytes"].as_u64().expect("a count")
+    });
+    assert_eq!(result["events"], 4_100);
+    // An event has more than 130 bytes of payload and 48 of header, of which 16 cannot shrink.
+    assert!(direct > 4_100 * 178 && (4_100 * 16..direct / 2).contains(&packed), "{result}");
+    assert!(is_empty(directory.path()));
+}
+
+#[test]
 fn the_failover_demo_accounts_for_every_message() {
     let directory = tempfile::tempdir().expect("a directory");
     let (ended, output) = end(demo(directory.path(), &["failover", "--json"], &[]));

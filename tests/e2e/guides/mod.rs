@@ -1,6 +1,7 @@
 //! Runs the guides' own fenced blocks, in order, and checks what they achieve.
 
 mod coordination;
+mod gateway;
 mod moves;
 mod outbox;
 mod page;

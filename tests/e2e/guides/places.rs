@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use regex::{Captures, Regex};
 
 /// The keys of a configuration that name an address. A name without a port needs no colon there.
-const ADDRESS_KEYS: [&str; 8] = [
+const ADDRESS_KEYS: [&str; 9] = [
     "address",
     "addresses",
+    "gateway",
     "listen",
     "connection",
     "connection_string",
@@ -25,12 +26,13 @@ const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w.
 /// The calls of these programs that use no address outside the configuration and the block.
 const CALL: &str =
     r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
-const COMMANDS: [&str; 16] = [
+const COMMANDS: [&str; 17] = [
     "abandon-batch",
     "check",
     "config convert",
     "cutover",
     "failback",
+    "gateway",
     "plan",
     "resume",
     "route",

@@ -5,6 +5,7 @@
 //! | `toml` | saved under the name in its first line, or else appended to the last file |
 //! | `sql` | run by psql as the superuser, in the database of the last `\connect` |
 //! | `sh` | run by bash, and must succeed; a last line `tidegate run …` keeps running |
+//! | `sh` | if it is one line `tidegate gateway …`, that keeps running too |
 //! | `text` | the `sh` block before it is repeated until it prints this; `…` is any text |
 
 use std::fs;
@@ -16,11 +17,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tidegate::cli::demo::process::Process;
 
 use super::page::Page;
 use super::places::Places;
 use crate::support::stage::limit;
-use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually};
+use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually, when};
 
 /// All that a block finds in its `PATH`, beside `tidegate`.
 const PROGRAMS: [&str; 13] = [
@@ -41,6 +43,7 @@ const PROGRAMS: [&str; 13] = [
 
 pub struct Reader {
     daemon: Option<Daemon>,
+    gateway: Option<Process>,
     /// `east` is upstream, and `west` the destination.
     pub brokers: Loopbacks,
     /// The server that runs `sql` blocks.
@@ -82,7 +85,17 @@ impl Reader {
         }
         let (database, config) = ("postgres".to_owned(), home.config_file());
         let _ports = [webhooks, closed];
-        Reader { daemon: None, brokers, postgres, database, home, places, config, _ports }
+        Reader {
+            daemon: None,
+            gateway: None,
+            brokers,
+            postgres,
+            database,
+            home,
+            places,
+            config,
+            _ports,
+        }
     }
 
     /// Lets one more address of a guide stand for a server of the test.
@@ -101,6 +114,7 @@ impl Reader {
             output = match (block.language.as_str(), page.take_output()) {
                 ("toml", None) => self.save(&text),
                 ("sql", None) => self.sql(&text),
+                ("sh", None) if text.starts_with("tidegate gateway ") => self.start_gateway(&text),
                 ("sh", None) => self.shell(&text),
                 ("sh", Some(shown)) => self.shell_until(&text, &shown),
                 _ => panic!("cannot run {block:#?}"),
@@ -167,6 +181,19 @@ impl Reader {
             self.source("a start", |_| true);
         }
         output
+    }
+
+    /// Returns what the gateway has logged by the time that it listens.
+    #[track_caller]
+    fn start_gateway(&mut self, line: &str) -> String {
+        let mut command = self.program("bash");
+        command.args(["-c", &format!("exec {line}")]);
+        let gateway = self.gateway.insert(Process::spawn(command).expect("a shell"));
+        eventually(limit(), "a gateway's start", || {
+            assert!(gateway.try_wait().is_none(), "{}", gateway.last_lines(20));
+            when(gateway.lines().iter().any(|line| line.contains("started")))
+        });
+        gateway.last_lines(20)
     }
 
     #[track_caller]
