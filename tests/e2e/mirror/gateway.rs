@@ -116,9 +116,9 @@ fn a_send_in_a_frozen_gateway_is_not_appended_after_its_repeat() {
 
 #[test]
 fn nodes_that_are_down_behind_a_gateway_do_not_count_in_a_quorum() {
-    let Some(brokers) = Loopbacks::with_nodes("nodes_that_are_down_behind_a_gateway", 3) else {
-        return;
-    };
+    // Only a cluster of 0.9 needs a quorum to find a partition's leader.
+    let (test, versions) = ("nodes_that_are_down_behind_a_gateway", Versions::default());
+    let Some(brokers) = Loopbacks::of(test, versions, 3) else { return };
     let nodes = Vec::from_iter(brokers.nodes.iter().map(|node| node.address().to_string()));
     let gateway = Gateway::to(&nodes);
     let rig = Rig::new(&brokers.pair, 1)
