@@ -2,7 +2,6 @@
 #![allow(clippy::disallowed_methods, reason = "polls are timed, and no shard makes them")]
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::{AdminClient, AdminError, ClusterAdmin, LinkId};
 use crate::batch::TopicName;
@@ -159,10 +158,9 @@ impl<'a> PartitionClient<'a> {
         let admitted = self.client.poll_window.admit(bytes).await;
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let sent_at = Instant::now();
         let reply = into_reply(link.call_within(&Call::Plain(poll), limit).await?);
-        if let Reply::Polled(polled) = &reply {
-            admitted.handle_reply(polled.body_len(), sent_at.elapsed());
+        if let Some(delay) = link.latest_delay() {
+            admitted.handle_reply(delay);
         }
         Ok(reply)
     }

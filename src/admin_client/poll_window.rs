@@ -1,58 +1,60 @@
-//! Bounds the bytes that the polls of one client have requested and not yet received.
+//! Paces the polls of one client, as the daemon paces those of its feeds ([`crate::pacing`]).
 //!
-//! One number, the budget, decides how large a poll is, how many are in flight, and how many
-//! connections carry them. A poll that is larger than the budget goes alone.
-//!
-//! The budget grows while it is in use and replies take about as long as on an idle path. It
-//! shrinks when they take much longer, because further bytes would only wait in a queue.
+//! The budget decides how large a poll is, how many are in flight, and how many connections carry
+//! them. A poll that is larger than the budget goes alone.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
+use crate::batch::FeedId;
+use crate::pacing::{Direction, InFlightWindow, PacedTransfer, PathController, SMALLEST_REQUEST};
+use crate::shard::driver::clock::Clock;
+
 /// The bytes of a reply besides its messages: the headers of the frame and of one record.
 const REPLY_OVERHEAD: u64 = 528;
-/// The budget is spent in about this many polls, so that the link stays busy between two replies.
-const POLLS_PER_BUDGET: u64 = 4;
 /// The largest reply that is worth asking for.
 const MAX_POLL_BYTES: u64 = 4 << 20;
-/// The bytes in flight that one connection carries with the kernel's default buffers.
-const LANE_BYTES: u64 = 2 << 20;
 /// The most connections to one node. Each costs a login.
 const MAX_LANES: usize = 8;
-/// A link of 256 kbit/s carries the first budget in two seconds.
-const FIRST_BUDGET: u64 = 64 << 10;
-const MIN_BUDGET: u64 = 16 << 10;
-const MAX_BUDGET: u64 = 64 << 20;
-/// A reply is late after twice the least latency plus this time.
-const TOLERATED_DELAY: Duration = Duration::from_millis(50);
+/// The polls wait in a queue of their own, so the window sees them as one feed.
+const ONLY_FEED: FeedId = FeedId(0);
 
 pub(super) struct PollWindow {
-    budget: Cell<u64>,
-    least_latency: Cell<Duration>,
-    /// The expected bytes of the polls in flight on each connection.
-    lanes: RefCell<[u64; MAX_LANES]>,
+    clock: Clock,
+    paced: RefCell<PacedPolls>,
     /// Held by the poll that is admitted next, so that polls keep their order.
     turn: Semaphore,
     freed: Notify,
 }
 
+struct PacedPolls {
+    controller: PathController,
+    window: InFlightWindow,
+    last_number: u64,
+    /// The expected bytes of the polls in flight on each connection.
+    lanes: [u64; MAX_LANES],
+}
+
 /// A poll's share of the budget, until it is dropped.
 pub(super) struct AdmittedPoll<'a> {
-    window: &'a PollWindow,
+    polls: &'a PollWindow,
+    number: u64,
     lane: usize,
     bytes: u64,
-    /// At least half of the budget was in use when the poll began.
-    is_limited: bool,
+    has_succeeded: bool,
 }
 
 impl PollWindow {
     pub fn new() -> PollWindow {
+        let clock = Clock::start();
+        let controller = PathController::new(Direction::Read, 1);
+        let window = InFlightWindow::new(controller.grant(clock.now().mono, 0));
+        let paced = PacedPolls { controller, window, last_number: 0, lanes: [0; MAX_LANES] };
         PollWindow {
-            budget: Cell::new(FIRST_BUDGET),
-            least_latency: Cell::new(Duration::MAX),
-            lanes: RefCell::default(),
+            clock,
+            paced: RefCell::new(paced),
             turn: Semaphore::new(1),
             freed: Notify::new(),
         }
@@ -60,27 +62,50 @@ impl PollWindow {
 
     /// The size that the messages of one reply should have.
     pub fn poll_bytes(&self) -> u64 {
-        (self.budget.get() / POLLS_PER_BUDGET).min(MAX_POLL_BYTES)
+        self.paced.borrow().allowance().min(MAX_POLL_BYTES)
     }
 
     /// Waits until the budget has room for a reply with this many bytes of messages.
     pub async fn admit(&self, message_bytes: u64) -> AdmittedPoll<'_> {
-        let bytes = message_bytes + REPLY_OVERHEAD;
         let _turn = self.turn.acquire().await;
-        while self.in_flight() > 0 && self.in_flight() + bytes > self.budget.get() {
+        loop {
+            if let Some(admitted) = self.try_admit(message_bytes + REPLY_OVERHEAD) {
+                return admitted;
+            }
             self.freed.notified().await;
         }
-        let mut lanes = self.lanes.borrow_mut();
-        let with_room = lanes.iter().position(|load| *load < LANE_BYTES);
-        let least_loaded = || (0..MAX_LANES).min_by_key(|lane| lanes[*lane]);
-        let lane = with_room.or_else(least_loaded).unwrap_or(0);
-        lanes[lane] += bytes;
-        let is_limited = 2 * lanes.iter().sum::<u64>() >= self.budget.get();
-        AdmittedPoll { window: self, lane, bytes, is_limited }
     }
 
-    fn in_flight(&self) -> u64 {
-        self.lanes.borrow().iter().sum()
+    fn try_admit(&self, bytes: u64) -> Option<AdmittedPoll<'_>> {
+        let now = self.clock.now();
+        let mut paced = self.paced.borrow_mut();
+        paced.window.poll_turn(now);
+        if !paced.window.admit(ONLY_FEED, bytes) {
+            return None;
+        }
+        let lane = paced.lane_for(bytes);
+        paced.lanes[lane] += bytes;
+        paced.last_number += 1;
+        let number = paced.last_number;
+        let transfer = PacedTransfer { feed: ONLY_FEED, bytes, allowance: paced.allowance() };
+        paced.window.begin(now, number, transfer);
+        Some(AdmittedPoll { polls: self, number, lane, bytes, has_succeeded: false })
+    }
+}
+
+impl PacedPolls {
+    fn connections(&self) -> usize {
+        self.window.grant().connections.min(MAX_LANES)
+    }
+
+    fn allowance(&self) -> u64 {
+        self.window.allowance(self.connections())
+    }
+
+    /// Only a large poll is worth a login for a connection of its own.
+    fn lane_for(&self, bytes: u64) -> usize {
+        let lanes = if bytes < SMALLEST_REQUEST / 2 { 1 } else { self.connections() };
+        (0..lanes).min_by_key(|lane| self.lanes[*lane]).unwrap_or(0)
     }
 }
 
@@ -90,64 +115,47 @@ impl AdmittedPoll<'_> {
         self.lane
     }
 
-    /// A reply with this many bytes of messages has arrived, `latency` after the poll was sent.
-    pub fn handle_reply(self, message_bytes: u64, latency: Duration) {
-        let PollWindow { budget, least_latency, .. } = self.window;
-        let bytes = message_bytes + REPLY_OVERHEAD;
-        least_latency.set(least_latency.get().min(latency));
-        if latency > 2 * least_latency.get() + TOLERATED_DELAY {
-            budget.set(budget.get().saturating_sub(bytes / 2).max(MIN_BUDGET));
-        } else if self.is_limited {
-            budget.set((budget.get() + 2 * bytes).min(MAX_BUDGET));
-        }
+    /// The reply has arrived. Its first byte came `delay` after the poll was sent.
+    pub fn handle_reply(mut self, delay: Duration) {
+        self.polls.paced.borrow_mut().window.handle_delay(self.number, delay);
+        self.has_succeeded = true;
     }
 }
 
 impl Drop for AdmittedPoll<'_> {
     fn drop(&mut self) {
-        self.window.lanes.borrow_mut()[self.lane] -= self.bytes;
-        self.window.freed.notify_one();
+        let now = self.polls.clock.now();
+        let PacedPolls { controller, window, lanes, .. } = &mut *self.polls.paced.borrow_mut();
+        lanes[self.lane] -= self.bytes;
+        window.end(now, self.number, self.has_succeeded);
+        if let Some(report) = window.poll_report(now.mono)
+            && controller.handle_report(now.mono, 0, report)
+        {
+            window.handle_grant(controller.grant(now.mono, 0));
+        }
+        self.polls.freed.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
     use std::pin::pin;
 
     use super::*;
     use crate::admin_client::testing::run_until_stalled;
 
-    /// Polls a backlog over a link with a round trip of 80 ms. Returns the bytes in flight at the
-    /// end, and the longest latency in seconds.
-    fn read_backlog(bytes_per_second: f64) -> (u64, f64) {
-        let window = PollWindow::new();
-        let mut polls = VecDeque::new();
-        let [mut now, mut busy_until, mut longest] = [0.0_f64; 3];
-        run_until_stalled(pin!(window.admit(0)))
-            .unwrap()
-            .handle_reply(0, Duration::from_millis(80));
-        for _ in 0..500 {
-            while let Some(poll) = run_until_stalled(pin!(window.admit(window.poll_bytes()))) {
-                busy_until = busy_until.max(now + 0.08) + poll.bytes as f64 / bytes_per_second;
-                polls.push_back((poll, now, busy_until));
-            }
-            let (poll, sent_at, arrives_at) = polls.pop_front().unwrap();
-            now = arrives_at;
-            longest = longest.max(now - sent_at);
-            let bytes = poll.bytes - REPLY_OVERHEAD;
-            poll.handle_reply(bytes, Duration::from_secs_f64(now - sent_at));
-        }
-        (window.in_flight(), longest)
-    }
-
     #[test]
-    fn the_bytes_in_flight_fill_the_link_and_do_not_flood_it() {
-        for rate in [32e3, 250e3, 12.5e6, 125e6] {
-            let (in_flight, longest) = read_backlog(rate);
-            let wanted = rate * 0.04..rate * 0.5 + MIN_BUDGET as f64;
-            assert!(wanted.contains(&(in_flight as f64)), "{in_flight} bytes at {rate}");
-            assert!(longest < 2.5, "{longest} s at {rate}");
-        }
+    fn the_first_budget_admits_four_polls_on_four_connections_and_a_large_one_alone() {
+        let polls = PollWindow::new();
+        let admit = |bytes| run_until_stalled(pin!(polls.admit(bytes)));
+        let admitted: Vec<_> = std::iter::from_fn(|| admit(polls.poll_bytes())).collect();
+        assert_eq!(admitted.iter().map(AdmittedPoll::lane).collect::<Vec<_>>(), [0, 1, 2, 3]);
+        drop(admitted);
+
+        let large = admit(10 << 20).expect("a poll that gave up waiting holds no place");
+        assert!(admit(100).is_none());
+        drop(large);
+        let small = [admit(100), admit(100)].map(|poll| poll.map(|poll| poll.lane()));
+        assert_eq!(small, [Some(0), Some(0)]);
     }
 }

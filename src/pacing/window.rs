@@ -201,6 +201,11 @@ impl InFlightWindow {
         }
     }
 
+    /// Like [`InFlightWindow::handle_first_byte`], for a caller that has measured the delay.
+    pub fn handle_delay(&mut self, number: u64, delay: Duration) {
+        self.requests.entry(number).and_modify(|request| request.delay = Some(delay));
+    }
+
     /// TCP has measured this round trip while it carried a send.
     pub fn handle_round_trip(&mut self, number: u64, round_trip: TcpRoundTrip) {
         if let Some(request) = self.requests.get_mut(&number) {

@@ -153,6 +153,11 @@ impl SharedLink {
         self.usable_session().map(|session| session.round_trip())
     }
 
+    /// How long the first byte of the latest reply took, while the link is connected.
+    pub fn latest_delay(&self) -> Option<Duration> {
+        self.usable_session().map(|session| session.latest_delay())
+    }
+
     /// The current or last peer.
     pub fn place(&self) -> Option<Place> {
         self.state.borrow().place.clone()

@@ -78,10 +78,18 @@ impl EventQueue {
         self.reader.set(Some(reader.clone()));
     }
 
-    /// Waits for the next event.
+    /// Waits for the next event. Other inputs before it are dropped.
     pub async fn next(&self) -> Event {
-        poll_fn(|cx| match self.pop() {
-            Some(event) => Poll::Ready(event),
+        loop {
+            if let Input::Event(event) = self.next_input().await {
+                return event;
+            }
+        }
+    }
+
+    pub(crate) async fn next_input(&self) -> Input {
+        poll_fn(|cx| match self.inputs.borrow_mut().pop_front() {
+            Some(input) => Poll::Ready(input),
             None => {
                 self.register(cx.waker());
                 Poll::Pending

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -18,7 +18,8 @@ use crate::shard::client::Memory;
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, RequestError, Ticket};
+use crate::shard::event::{ConnError, ConnId, Event, Failure, Input, Place, RequestError, Ticket};
+use crate::shard::wait::ConnEvent;
 
 const LOST: RequestError = RequestError::Failed(Failure::Lost);
 
@@ -30,6 +31,8 @@ pub(super) struct Session {
     is_usable: Cell<bool>,
     had_oversize_reply: Cell<bool>,
     last_ticket: Cell<u64>,
+    /// The time from a request to the first byte of its reply, for the latest reply.
+    latest_delay: Cell<Duration>,
     in_flight: RefCell<BTreeMap<Ticket, InFlight>>,
 }
 
@@ -42,6 +45,9 @@ enum SessionPhase {
 
 struct InFlight {
     caller: oneshot::Sender<Result<Delivered, Failure>>,
+    sent_at: Instant,
+    /// The time until the header of a long reply arrived.
+    delay: Option<Duration>,
     /// The request keeps its place in the link's window even if its caller has given up.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -70,6 +76,7 @@ impl Session {
             is_usable: Cell::new(false),
             had_oversize_reply: Cell::new(false),
             last_ticket: Cell::new(0),
+            latest_delay: Cell::default(),
             in_flight: RefCell::default(),
         });
         monoio::spawn(session.clone().deliver(events));
@@ -102,6 +109,10 @@ impl Session {
 
     pub fn round_trip(&self) -> Duration {
         self.conn.take_counters().round_trip
+    }
+
+    pub fn latest_delay(&self) -> Duration {
+        self.latest_delay.get()
     }
 
     pub async fn call(
@@ -164,7 +175,8 @@ impl Session {
         self.last_ticket.set(self.last_ticket.get() + 1);
         let ticket = Ticket(self.last_ticket.get());
         let (caller, reply) = oneshot::channel();
-        self.in_flight.borrow_mut().insert(ticket, InFlight { caller, _permit: permit });
+        let request = InFlight { caller, sent_at: Instant::now(), delay: None, _permit: permit };
+        self.in_flight.borrow_mut().insert(ticket, request);
         send(ticket);
         reply.await.map_err(|_| LOST)?.map_err(RequestError::Failed)
     }
@@ -172,7 +184,17 @@ impl Session {
     /// Runs until the connection has ended.
     async fn deliver(self: Rc<Session>, events: Rc<EventQueue>) {
         loop {
-            match events.next().await {
+            let event = match events.next_input().await {
+                Input::Event(event) => event,
+                Input::Conn(ConnEvent::ReplyBegun(ticket)) => {
+                    if let Some(request) = self.in_flight.borrow_mut().get_mut(&ticket) {
+                        request.delay = Some(request.sent_at.elapsed());
+                    }
+                    continue;
+                }
+                _ => continue,
+            };
+            match event {
                 Event::ConnUp { place, .. } => {
                     drop(self.phase.send_replace(SessionPhase::Up(place)))
                 }
@@ -204,6 +226,7 @@ impl Session {
         let delivered =
             result.map(|reply| Delivered { answer: self.conn.take_answer(ticket, reply), body });
         if let Some(request) = self.in_flight.borrow_mut().remove(&ticket) {
+            self.latest_delay.set(request.delay.unwrap_or_else(|| request.sent_at.elapsed()));
             // The caller may have given up.
             let _ = request.caller.send(delivered);
         }
