@@ -61,6 +61,11 @@ pub(crate) trait ClusterAdmin {
     /// Closes the connections, which ends the memberships in groups.
     async fn close(&self);
 
+    /// Whether changes of metadata, such as joining a group, are sent one at a time.
+    fn serializes_changes(&self) -> bool {
+        false
+    }
+
     /// How often a request is repeated that got no reply.
     fn resends(&self) -> usize {
         0
@@ -264,6 +269,10 @@ impl ClusterAdmin for AdminClient {
     async fn close(&self) {
         let links = self.other_links.take().into_values().chain([self.link.clone()]);
         side_by_side(links, async |link| link.close().await).await;
+    }
+
+    fn serializes_changes(&self) -> bool {
+        self.needs_logout()
     }
 
     fn resends(&self) -> usize {

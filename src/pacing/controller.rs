@@ -154,6 +154,8 @@ impl PathController {
     /// Takes a shard's report. Returns whether every shard needs a new [`PathController::grant`].
     pub fn handle_report(&mut self, now: Millis, shard: u16, report: TransferReport) -> bool {
         let has_joined = self.shares.handle_report(now, shard, &report);
+        let patience = self.base.longest_latency() + self.latency;
+        let has_left = self.shares.forget_silent_shards(now, patience);
         if report.round == self.round {
             self.sample += report.sample;
         }
@@ -161,10 +163,9 @@ impl PathController {
         let ends_round = self.sample.bytes >= in_flight / 2.0 && now >= self.round_lasts_until;
         if ends_round {
             self.end_round(now, in_flight);
-            self.shares.forget_silent_shards(now, self.base.longest_latency() + self.latency);
         }
         let has_new_turns = self.shares.give_turns(self.current_budget());
-        has_joined || ends_round || has_new_turns
+        has_joined || has_left || ends_round || has_new_turns
     }
 
     fn end_round(&mut self, now: Millis, in_flight: f64) {

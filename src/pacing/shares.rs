@@ -63,12 +63,9 @@ impl ShardShares {
         ShardShare { parts: parts.min(most), turn: (parts > most).then_some(demand.turn) }
     }
 
-    /// How many shards copy a backlog, and so share the connections.
+    /// How many shards have reported lately, and so share the connections.
     pub fn busy_shards(&self) -> usize {
-        let is_busy = |shard: &&ShardDemand| {
-            shard.limited_at.is_some() || shard.in_flight >= SMALLEST_REQUEST
-        };
-        self.shards.iter().filter(is_busy).count()
+        self.shards.iter().filter(|shard| shard.in_flight > 0).count()
     }
 
     /// The bytes that all shards have in flight.
@@ -92,8 +89,10 @@ impl ShardShares {
         (report.was_limited || report.wants_turn) && demand.limited_at.replace(now).is_none()
     }
 
-    /// A shard that neither waits nor was limited for this long is no longer active.
-    pub fn forget_silent_shards(&mut self, now: Millis, patience: Duration) {
+    /// A shard that neither waits nor was limited for this long is no longer active. Returns
+    /// whether there was one.
+    pub fn forget_silent_shards(&mut self, now: Millis, patience: Duration) -> bool {
+        let active = self.active().count();
         for (number, shard) in (0..).zip(&mut self.shards) {
             if shard.turn == shard.ended_turn && !self.waiting.contains(&number) {
                 shard.limited_at.take_if(|at| now.since(*at) > patience);
@@ -102,6 +101,7 @@ impl ShardShares {
                 }
             }
         }
+        self.active().count() < active
     }
 
     /// Gives the free turns to the shards that have waited longest. Returns whether there were any.

@@ -52,8 +52,7 @@ pub(crate) struct InFlightWindow {
     /// The feeds of the latest such requests, and how many of them differ.
     recent_feeds: VecDeque<FeedId>,
     distinct_feeds: usize,
-    queue: VecDeque<FeedId>,
-    queued: BTreeSet<FeedId>,
+    queue: FeedQueue,
     /// The feed that has been taken from the queue, until it begins a request.
     turn_of: Option<FeedId>,
     /// What the previous request left of its allowance, because it ended with a whole batch. The
@@ -70,6 +69,40 @@ pub(crate) struct InFlightWindow {
     /// See [`TransferReport`].
     mean_in_flight: u64,
     reported_at: Millis,
+}
+
+/// The feeds that wait for room. Those with a small request and those with a backlog alternate, so
+/// a new message does not wait for every backlog, and neither kind can starve the other.
+#[derive(Debug, Default)]
+struct FeedQueue {
+    small: VecDeque<FeedId>,
+    bulk: VecDeque<FeedId>,
+    members: BTreeSet<FeedId>,
+    /// The latest turn went to a small request.
+    served_small: bool,
+}
+
+impl FeedQueue {
+    fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    fn push(&mut self, feed: FeedId, wanted_bytes: u64) {
+        let line = if wanted_bytes < BULK_BYTES { &mut self.small } else { &mut self.bulk };
+        if self.members.insert(feed) {
+            line.push_back(feed);
+        }
+    }
+
+    fn pop(&mut self) -> Option<FeedId> {
+        self.served_small = !self.small.is_empty() && (!self.served_small || self.bulk.is_empty());
+        let line = if self.served_small { &mut self.small } else { &mut self.bulk };
+        line.pop_front().inspect(|feed| _ = self.members.remove(feed))
+    }
 }
 
 /// The requests of any round that have ended since the latest report.
@@ -90,8 +123,7 @@ impl InFlightWindow {
             bulk_requests: 0,
             recent_feeds: VecDeque::new(),
             distinct_feeds: 0,
-            queue: VecDeque::new(),
-            queued: BTreeSet::new(),
+            queue: FeedQueue::default(),
             turn_of: None,
             remainder: 0,
             used_turn: 0,
@@ -116,25 +148,19 @@ impl InFlightWindow {
         self.grant = grant;
     }
 
-    /// Whether the feed may begin a request now. If not, it joins the queue. A feed that wants only
-    /// a few bytes goes to the front, so that a new message does not wait for others' backlogs.
+    /// Whether the feed may begin a request now. If not, it joins the queue.
     pub fn admit(&mut self, feed: FeedId, wanted_bytes: u64) -> bool {
         let is_next = self.queue.is_empty() || self.turn_of == Some(feed);
         if (is_next && self.has_room()) || self.in_flight.saturating_add(wanted_bytes) < BULK_BYTES
         {
             return true;
         }
-        if self.queued.insert(feed) {
-            match wanted_bytes < BULK_BYTES {
-                true => self.queue.push_front(feed),
-                false => self.queue.push_back(feed),
-            }
-        }
+        self.queue.push(feed, wanted_bytes);
         false
     }
 
     pub fn is_queued(&self, feed: FeedId) -> bool {
-        self.queued.contains(&feed)
+        self.queue.members.contains(&feed)
     }
 
     /// The most bytes for the next request. The feed could make `side_by_side` requests at once.
@@ -250,21 +276,29 @@ impl InFlightWindow {
         {
             self.record(now, overdue);
         }
-        self.queue.front().filter(|_| self.has_room())?;
-        self.turn_of = self.queue.pop_front();
-        self.turn_of.inspect(|feed| _ = self.queued.remove(feed))
+        if !self.queue.is_empty() && self.has_room() {
+            self.turn_of = self.queue.pop();
+        }
+        self.turn_of
     }
 
     /// When the oldest request is overdue, if a feed or another shard may be waiting for it.
     pub fn poll_timeout(&self) -> Option<Millis> {
         let is_awaited = !self.queue.is_empty() || self.used_turn != self.ended_turn;
         let oldest = self.requests.values().next().filter(|_| is_awaited)?;
-        Some(oldest.began_at.mono + self.grant.overdue_after)
+        // On a full path, a message of many times the grant takes that many times as long.
+        let grants = if self.grant.is_full { oldest.bytes / self.grant.bytes } else { 1 };
+        Some(oldest.began_at.mono + self.grant.overdue_after * grants.clamp(1, 64) as u32)
     }
 
     /// The report for the controller, if one is due. Call it after [`InFlightWindow::poll_turn`]
     /// has returned `None`. A trickle of messages is not worth a report.
     pub fn poll_report(&mut self, now: Millis) -> Option<TransferReport> {
+        // The controller has no cause to send a new grant after a backlog has ended.
+        if now.since(self.reported_at) > 2 * self.grant.overdue_after {
+            self.grant.is_link_full = false;
+            self.grant.is_full &= self.bulk_requests > 0 || !self.queue.is_empty();
+        }
         // A turn that no feed has taken is passed on.
         self.used_turn = self.grant.turn.unwrap_or(self.used_turn);
         let is_between_turns = self.in_flight < BULK_BYTES || self.used_turn == self.ended_turn;
@@ -333,6 +367,16 @@ mod tests {
         assert!(!window.admit(FeedId(0), 5_000_000), "others have waited longer");
         let order: Vec<_> = std::iter::from_fn(|| window.poll_turn(at(20))).collect();
         assert_eq!(order, [FeedId(2), FeedId(1), FeedId(0)]);
+    }
+
+    #[test]
+    fn small_requests_that_always_return_starve_neither_each_other_nor_a_backlog() {
+        let mut queue = FeedQueue::default();
+        let wanted = |feed: FeedId| if feed.0 == 0 { 1_000_000 } else { 100 };
+        (0..4).map(FeedId).for_each(|feed| queue.push(feed, wanted(feed)));
+        let turns =
+            std::iter::from_fn(|| queue.pop().inspect(|feed| queue.push(*feed, wanted(*feed))));
+        assert_eq!(turns.take(6).map(|feed| feed.0).collect::<Vec<_>>(), [1, 0, 2, 0, 3, 0]);
     }
 
     #[test]

@@ -237,12 +237,14 @@ impl<'a, L: LogReader> Comparison<'a, L> {
                 });
                 requested += count;
             }
-            let Some((count, pages, _memory)) = polls.next().await else { break };
+            let Some((count, pages, memory)) = polls.next().await else { break };
             let expected = self.cursor + count;
             let lacking = self.compare_pages(pages?, count)?;
             self.report(progress);
             if self.cursor < expected {
-                // The later replies do not continue at the cursor. They still occupy the link.
+                // The later replies do not continue at the cursor. They still occupy the link, and
+                // those that are not sent yet may be waiting for this memory.
+                drop(memory);
                 while polls.next().await.is_some() {}
                 return Ok(lacking);
             }

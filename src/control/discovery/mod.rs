@@ -156,6 +156,8 @@ impl Discovery {
             return None;
         }
         self.is_listing = true;
+        // Only a call of `hurry` during the listing sets it again.
+        self.due = Millis::NEVER;
         self.began_at.get_or_insert(now.wall);
         Some(self.listing.clone())
     }
@@ -171,7 +173,7 @@ impl Discovery {
         }
         self.backoff.reset();
         self.failure = None;
-        self.due = now.mono + self.plan.discovery_interval;
+        self.due = self.due.min(now.mono + self.plan.discovery_interval);
     }
 
     /// The changes of a pass, once after its end.

@@ -18,6 +18,9 @@ use crate::control::provision::Side;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::management::{Call, Consumer};
 
+/// The groups that are synced at once where joins and leaves go one after another. A real consumer
+/// that joins meanwhile shares its partitions with us, so no leave may wait behind many joins.
+const SERIAL_GROUPS: usize = 8;
 /// The offset is above the partition's end.
 const INVALID_OFFSET: u32 = 4100;
 /// There is no offset to delete.
@@ -82,7 +85,9 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     /// Returns `None` if the pass has ended before there was anything to report.
     pub async fn run(mut self, wanted: &[Wanted]) -> Option<GroupReport> {
         let pass = self.pass;
-        let _turn = pass.group_turns.acquire().await;
+        let is_serial = pass.scope.destination.serializes_changes();
+        let turns = if is_serial { MAX_IN_FLIGHT / SERIAL_GROUPS } else { 1 };
+        let _turn = pass.group_turns.acquire_many(turns as u32).await;
         let synced = self.sync(wanted).await;
         if matches!(self.report.consumer, Consumer::Group(_)) {
             pass.leave(&self.membership()).await;
@@ -110,7 +115,13 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         if self.report.is_new {
             self.create().await?;
         }
-        let differing = self.differing(wanted).await?;
+        // These reads take turns with the stores, or a store would wait behind thousands of them
+        // after its offset was checked.
+        let (pass, mut differing) = (self.pass, Vec::new());
+        for part in wanted.chunks(MAX_IN_FLIGHT) {
+            let _turn = pass.store_turns.acquire_many(part.len() as u32).await;
+            differing.extend(self.differing(part).await?);
+        }
         if differing.is_empty() {
             Ok(())
         } else if self.has_members {

@@ -15,12 +15,16 @@ pub(super) struct Health {
     moved_at: Millis,
     /// The position that work waits at, and since when. A new attempt does not restart this.
     pending: Option<(u64, Millis)>,
+    /// Since when the feed has waited for its turn on a full link. That time is no stall: among
+    /// many partitions a turn may be minutes away. If the link does not move at all, the feeds that
+    /// have their turn report it.
+    queued_since: Option<Millis>,
 }
 
 impl Health {
     pub fn new(now: Now) -> Health {
         let condition = condition(reason::CONNECTING, String::new(), now);
-        Health { condition, failures: 0, moved_at: now.mono, pending: None }
+        Health { condition, failures: 0, moved_at: now.mono, pending: None, queued_since: None }
     }
 
     pub fn set(&mut self, reason: Reason, detail: String, now: Now) {
@@ -56,6 +60,14 @@ impl Health {
         }
     }
 
+    /// Stops the time of a stall while the feed waits for its turn on a link.
+    pub fn set_queued(&mut self, now: Millis, is_queued: bool) {
+        let earlier = std::mem::replace(&mut self.queued_since, is_queued.then_some(now));
+        if let (Some(queued_since), Some((_, since))) = (earlier, &mut self.pending) {
+            *since = now.min(*since + now.since(queued_since));
+        }
+    }
+
     /// The condition for status. `waits_for` names the memory that the feed lacks, if any.
     pub fn shown(
         &self,
@@ -66,7 +78,8 @@ impl Health {
     ) -> Condition {
         let Condition { status, reason, detail, .. } = &self.condition;
         let is_running = *status == Status::Running;
-        let quiet = self.pending.map_or(Duration::ZERO, |(_, since)| now.mono.since(since));
+        let until = self.queued_since.unwrap_or(now.mono);
+        let quiet = self.pending.map_or(Duration::ZERO, |(_, since)| until.since(since));
         if is_running && self.failures >= plan.commit_failure_threshold {
             let detail =
                 format!("{} consecutive attempts made no progress: {error}", self.failures);

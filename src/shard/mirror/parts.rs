@@ -113,8 +113,6 @@ pub(super) struct Parts {
     /// Requests without a reply, of all rounds.
     outstanding: u32,
     latest_ticket: Ticket,
-    /// Nothing is in flight, because the other feeds leave no room on a path.
-    waits_for_path: bool,
     /// One of them is a send. The writer forgets an abandoned send, but I2 covers that too.
     is_sending: bool,
     /// How many messages the latest [`Parts::poll`] asked for.
@@ -156,7 +154,6 @@ impl Parts {
             round: 0,
             outstanding: 0,
             latest_ticket: Ticket(0),
-            waits_for_path: false,
             is_sending: false,
             queried: 0,
             looked_up_at: Millis(0),
@@ -225,7 +222,7 @@ impl Parts {
     pub fn note_path_wait(&mut self, ctx: &Ctx<'_>) {
         let is_queued = |purpose| ctx.conns.paths.is_queued(self.path_for(ctx, purpose), self.id);
         let is_queued = is_queued(Purpose::Poll) || is_queued(Purpose::Send);
-        self.waits_for_path = is_queued && self.outstanding == 0;
+        self.health.set_queued(ctx.now.mono, is_queued && self.outstanding == 0);
     }
 
     pub fn request_at(
@@ -386,9 +383,7 @@ impl Parts {
         let has_work = is_starved
             || !self.writer.is_empty()
             || (self.reader.reported_end() > position && !self.throttle.is_holding(now));
-        // Among many partitions on a thin link, a turn may be minutes away. If the path does not
-        // move at all, the feeds that have their turn report it.
-        self.health.track(now, position, has_work && !self.waits_for_path);
+        self.health.track(now, position, has_work);
     }
 
     /// The primary behind `conn` cannot be reached. Returns the reason to report.

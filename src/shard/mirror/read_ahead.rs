@@ -171,7 +171,11 @@ impl ReadAhead {
     /// The first late range, or else the next one of the backlog. On a full path every range is
     /// late, and a second request would only take the place of a first.
     fn next_range(&self, parts: &Parts, allowance: u64, is_full: bool) -> Option<NextRange> {
-        let most = parts.reader.count_within(allowance, is_full).max(USUAL_COUNT);
+        let most = parts.reader.count_within(allowance, is_full);
+        if most < USUAL_COUNT / 2 {
+            // The repeated message would take too much of a link that allows so little.
+            return None;
+        }
         let (count, bytes) = parts.reader.range_size(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
         let start = last.max(parts.reader.asked_until());

@@ -128,10 +128,11 @@ impl Delivery {
         self.unreachable().or(self.sender.no_primary())
     }
 
-    /// When the next request is due. Without a connection, an overdue one waits for the dial.
+    /// When the next request is due. An overdue one waits for the dial or for room on the path.
     pub fn wake_at(&self, now: Millis) -> Option<Millis> {
         let due = self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none());
-        due.into_iter().chain(self.producer.once.as_ref().and_then(|once| once.wake_at(now))).min()
+        let once = self.producer.once.as_ref().and_then(|once| once.wake_at(now));
+        due.into_iter().chain(once).filter(|at| *at > now || !self.sender.waits_for_path).min()
     }
 
     /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.

@@ -29,6 +29,8 @@ pub(super) struct Sender {
     pub leaders: LeaderCache,
     /// Since when no connection is up.
     pub down_since: Option<Millis>,
+    /// Requests are due, but the path has no room. The pipeline gives the feed a turn when it has.
+    pub waits_for_path: bool,
     unreachable: Option<ConnError>,
     /// A request whose partition's primary cannot be reached, and why.
     no_primary: Option<(Token, ConnError)>,
@@ -45,6 +47,7 @@ impl Sender {
             conns: NodeConns::new(ctx, &dialer, None),
             leaders: LeaderCache::new(dialer),
             down_since: Some(ctx.now.mono),
+            waits_for_path: false,
             unreachable: None,
             no_primary: None,
             poll_limit: u64::from(plan.max_batch_bytes) + TOPIC_REPLY,
@@ -111,7 +114,9 @@ impl Sender {
             let allowance = ctx.conns.paths.allowance(path, ready + self.sizing.outstanding());
             producer.set_bounds(self.sizing.bounds(allowance, is_path_full));
             let wanted_bytes = producer.pending_bytes() as u64;
-            if !may_send || (ready > 0 && !ctx.conns.paths.admit(path, self.feed, wanted_bytes)) {
+            self.waits_for_path =
+                may_send && ready > 0 && !ctx.conns.paths.admit(path, self.feed, wanted_bytes);
+            if !may_send || self.waits_for_path {
                 return;
             }
             let Some(next) = producer.next(ctx.now.mono) else { return };
