@@ -99,7 +99,13 @@ impl GatewayArgs {
         let (options, certificate) = (self.options()?, self.certificate()?);
         let runtimes = Runtimes::from_environment().map_err(text)?;
         let stop = stop_requests().map_err(|error| format!("signals: {error}"))?;
-        let listener = bind(self.listen).map_err(|error| cannot_listen("--listen", &error))?;
+        let listener = match bind(self.listen) {
+            // At boot the address may not be up yet. systemd tries again after this exit code.
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                return Ok(report::fail(false, Exit::Findings, &cannot_listen("--listen", &error)));
+            }
+            bound => bound.map_err(|error| cannot_listen("--listen", &error))?,
+        };
         let address = listener.local_addr().map_err(text)?;
         let count = options.cpus.len();
         let shards = GatewayShards::start(options, &runtimes).map_err(text)?;

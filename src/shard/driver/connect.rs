@@ -140,6 +140,8 @@ impl Connector<'_> {
                 error if error.is_tls() => refusal = refusal.or(Some(error)),
                 ConnError::Dial { why, .. } => causes.push(why),
                 ConnError::Lost(why) => {
+                    let why =
+                        format!("{why}; if the node expects TLS, the gateway needs --node-tls");
                     causes.push(Route { address, gateway, access }.explain(&why));
                 }
                 // The node has answered, and would answer the same through another gateway.
@@ -147,6 +149,9 @@ impl Connector<'_> {
             }
             gateway = gateways.next();
             if gateway.is_none() {
+                if let Some(ConnError::Dial { why, .. }) = &mut refusal {
+                    causes.iter().for_each(|cause| *why += &format!("; {cause}"));
+                }
                 return Err(refusal.unwrap_or_else(|| unreachable(address, causes.join("; "))));
             }
         }

@@ -39,7 +39,7 @@ fn with_socket<T>(fd: RawFd, call: impl FnOnce(&Socket) -> T) -> T {
     call(&SockRef::from(&borrowed))
 }
 
-pub(super) fn is_far(fd: RawFd) -> bool {
+fn is_far(fd: RawFd) -> bool {
     counters(fd).is_some_and(|it| it.round_trip >= LONG_PATH)
 }
 

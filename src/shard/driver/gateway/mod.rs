@@ -9,6 +9,7 @@ mod opening;
 mod relay;
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustls::ServerConfig;
 
@@ -26,13 +27,15 @@ use super::access::Tls;
 use super::packing::thread_packing_time;
 use super::resolve::{Resolver, ResolverThread};
 use super::runtime::Runtimes;
+use super::tcp;
 use super::wake::listen;
+use crate::config::access::CongestionControl;
 use crate::gateway::counters::{GatewayCounters, ResetCause, ShardCounters};
 use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::shard::pin;
 
-/// The connections without an accepted login, over all threads. A further one replaces the oldest,
-/// so strangers who keep connections open cannot lock a daemon out.
+/// The connections without an accepted login, over all threads. A further one replaces the oldest
+/// of the host that has the most, so a stranger who opens many cannot lock a daemon out.
 pub(crate) const MAX_STRANGERS: usize = 512;
 /// The least of them that one thread allows.
 const MIN_STRANGERS_PER_SHARD: usize = 16;
@@ -68,7 +71,7 @@ pub(crate) struct Accepted {
 struct Common {
     options: GatewayOptions,
     counters: Arc<GatewayCounters>,
-    buffers: opening::SocketBuffers,
+    can_enlarge_send_buffer: bool,
     started: Instant,
     is_stopping: AtomicBool,
 }
@@ -82,10 +85,16 @@ pub(crate) struct GatewayShards {
 
 impl GatewayShards {
     pub fn start(options: GatewayOptions, runtimes: &Runtimes) -> io::Result<GatewayShards> {
+        if tcp::check_congestion_control(&CongestionControl::Named("bbr".into())).is_err() {
+            tracing::warn!(
+                "the kernel refuses BBR, so a long link that loses packets will be slow; run \
+                 `modprobe tcp_bbr`, and restart the gateway"
+            );
+        }
         let common = Arc::new(Common {
             counters: Arc::new(GatewayCounters::new(options.cpus.len(), options.max_connections)),
             options,
-            buffers: opening::SocketBuffers::probe(),
+            can_enlarge_send_buffer: tcp::can_enlarge_send_buffer(),
             started: Instant::now(),
             is_stopping: AtomicBool::new(false),
         });
@@ -151,6 +160,7 @@ struct Shard {
     /// In the order of their arrival.
     connections: RefCell<Vec<Rc<Connection>>>,
     ticked_at: Cell<Instant>,
+    ticked_at_wall: Cell<SystemTime>,
 }
 
 impl Shard {
@@ -163,7 +173,9 @@ impl Shard {
     ) -> io::Result<()> {
         let resolver = Resolver::new(resolver)?;
         let (connections, ticked_at) = (RefCell::default(), Cell::new(Instant::now()));
-        let shard = Rc::new(Shard { common, index, resolver, connections, ticked_at });
+        let ticked_at_wall = Cell::new(SystemTime::now());
+        let shard =
+            Rc::new(Shard { common, index, resolver, connections, ticked_at, ticked_at_wall });
         let receiver = shard.clone();
         monoio::spawn(listen(bell, inbox, move |accepted| {
             receiver.begin(accepted);
@@ -190,7 +202,9 @@ impl Shard {
 
     /// Whether the thread has just come back from a long stall, which its timer has not seen yet.
     fn has_stalled(&self) -> bool {
+        // The monotonic clock stands still while the machine is suspended.
         self.ticked_at.get().elapsed() > STALL
+            || self.ticked_at_wall.get().elapsed().is_ok_and(|time| time > STALL)
     }
 
     fn begin(self: &Rc<Self>, accepted: Accepted) {
@@ -209,10 +223,16 @@ impl Shard {
     fn make_room_for_a_stranger(&self) {
         let limit = (MAX_STRANGERS / self.options().cpus.len()).max(MIN_STRANGERS_PER_SHARD);
         let connections = self.connections.borrow();
-        let mut strangers = connections.iter().filter(|connection| connection.is_stranger());
-        if let Some(oldest) = strangers.next()
-            && strangers.count() + 1 >= limit
-        {
+        let strangers: Vec<_> = connections.iter().filter(|open| open.is_stranger()).collect();
+        if strangers.len() < limit {
+            return;
+        }
+        let mut by_host = HashMap::new();
+        for stranger in &strangers {
+            *by_host.entry(stranger.peer.ip()).or_insert(0_usize) += 1;
+        }
+        // Of equal maxima the last one wins, so the oldest must come last.
+        if let Some(oldest) = strangers.iter().rev().max_by_key(|open| by_host[&open.peer.ip()]) {
             let why = format!("{limit} connections of one shard wait for a login");
             oldest.reset_for(ResetCause::Crowded, &why);
         }
@@ -227,6 +247,7 @@ impl Shard {
             connection.tick(now);
         }
         self.ticked_at.set(now);
+        self.ticked_at_wall.set(SystemTime::now());
         self.counters().ticked_at.set((now - self.common.started).as_millis() as u64);
         self.counters().packing_micros.set(thread_packing_time().as_micros() as u64);
     }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use monoio::io::{AsyncReadRent, AsyncReadRentExt, AsyncWriteRentExt};
 use monoio::net::TcpStream;
-use socket2::{Domain, Socket, TcpKeepalive, Type};
+use socket2::TcpKeepalive;
 
-use super::Accepted;
 use super::connection::Connection;
+use super::{Accepted, STALL};
 use crate::config::access::CongestionControl;
 use crate::config::same_address;
 use crate::gateway::handshake::{Answer, HandshakeFault, Hello, PREFIX_LEN, Prefix, Refusal};
@@ -20,8 +20,6 @@ use crate::shard::driver::tcp;
 use crate::shard::driver::tls::Session;
 use crate::shard::driver::transport::{HandshakeError, Transport};
 
-/// The receive buffer that is requested for a daemon's socket. The kernel doubles it.
-const RECEIVE_BUFFER: usize = 8 << 20;
 /// A peer that is gone without a reset is given up after this long. A daemon's pings cannot show
 /// that, because only the daemon waits for their replies.
 const DEAD_PEER: Duration = Duration::from_secs(120);
@@ -90,7 +88,7 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
     socket.set_nonblocking(monoio::utils::is_legacy()).ok()?;
     let socket = TcpStream::from_std(socket).ok()?;
     connection.daemon.adopt(&socket);
-    let prepared = prepare(socket.as_raw_fd(), connection.shard.common.buffers);
+    let prepared = prepare(socket.as_raw_fd(), connection.shard.common.can_enlarge_send_buffer);
     let mut daemon = Transport::new(socket, None);
     let connect = async {
         prepared?;
@@ -138,7 +136,11 @@ fn no_tls_session(error: HandshakeError) -> Failure {
 async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, SocketAddr), Failure> {
     let (shard, wanted) = (&connection.shard, &hello.node);
     let Some(node) = shard.options().nodes.iter().find(|node| same_address(node, wanted)) else {
-        let why = format!("it may not dial {wanted}; restart it with a further --to {wanted}");
+        // Anyone can choose the address in this text, so it must not ask to add it unchecked.
+        let why = format!(
+            "it may not dial {wanted}, which is not among its --to addresses; add that address \
+             only if it is a node of this cluster"
+        );
         return Err(Failure::Refused(Refusal::NotListed, why));
     };
     let counters = &shard.common.counters;
@@ -185,8 +187,14 @@ async fn connect(
     };
     let session = connection.shard.options().node_tls.as_ref().map(|tls| tls.begin(node));
     let session = session.transpose().map_err(|error| tls_failure(&error.why))?;
-    // With `SO_LINGER` 0 the kernel drops unsent requests, even if the gateway is killed.
-    let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
+    // With `SO_LINGER` 0 the kernel drops unsent requests, even if the gateway is killed. It also
+    // drops those that the node has not taken for long: if our host has lost its network, the
+    // daemon may have given them up, and its reset may have been lost.
+    let options = SocketOptions {
+        linger: Some(Duration::ZERO),
+        user_timeout: Some(STALL),
+        ..SocketOptions::default()
+    };
     let socket = attempt.connect(&Target::Tcp(to), &options).await;
     let socket = socket.map_err(|error| unreachable(node, &error.to_string()))?;
     let mut transport = Transport::new(socket, None);
@@ -206,39 +214,14 @@ fn unreachable(node: &str, why: &str) -> Failure {
     Failure::Refused(Refusal::NodeUnreachable, format!("it cannot reach {node}: {why}"))
 }
 
-/// Which buffers a request can make larger than the kernel's autotuning does. A request ends the
-/// autotuning, so it is made only then.
-#[derive(Clone, Copy)]
-pub(super) struct SocketBuffers {
-    can_enlarge_send: bool,
-    can_enlarge_receive: bool,
-}
-
-impl SocketBuffers {
-    /// Reads the kernel's limits; blocks.
-    pub fn probe() -> SocketBuffers {
-        let compare = || {
-            let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_rmem").ok()?;
-            let autotuned: usize = limits.split_whitespace().nth(2)?.parse().ok()?;
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
-            socket.set_recv_buffer_size(RECEIVE_BUFFER).ok()?;
-            Some(socket.recv_buffer_size().ok()? > autotuned)
-        };
-        let can_enlarge_receive = compare().unwrap_or(false);
-        SocketBuffers { can_enlarge_send: tcp::can_enlarge_send_buffer(), can_enlarge_receive }
-    }
-}
-
-/// Sets the options of a daemon's socket, whose TCP handshake has measured the path.
-fn prepare(fd: RawFd, buffers: SocketBuffers) -> io::Result<()> {
+/// Sets the options of a daemon's socket, whose TCP handshake has measured the path. The receive
+/// buffer is left to autotuning, because older kernels keep a small window if it is set now.
+fn prepare(fd: RawFd, can_enlarge_send_buffer: bool) -> io::Result<()> {
     tcp::select_congestion_control(fd, &CongestionControl::Auto);
-    if buffers.can_enlarge_send {
+    if can_enlarge_send_buffer {
         tcp::enlarge_send_buffer(fd);
     }
     with_socket(fd, |socket| {
-        if buffers.can_enlarge_receive && tcp::is_far(fd) {
-            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
-        }
         socket.set_tcp_nodelay(true)?;
         socket.set_linger(Some(Duration::ZERO))?;
         let probes = TcpKeepalive::new().with_time(DEAD_PEER / 2).with_interval(DEAD_PEER / 8);
