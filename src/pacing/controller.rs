@@ -146,6 +146,7 @@ impl PathController {
             connections: ((connections + readers / 2) / readers).max(1),
             overdue_after: 2 * self.base.longest_latency(),
             report_interval,
+            is_long: self.base.round_trip() >= LONG_PATH,
             is_full: now < self.full_until,
             is_link_full: now < self.link_full_until,
         }

@@ -79,6 +79,8 @@ pub(crate) struct Grant {
     pub overdue_after: Duration,
     /// The least time between two reports of a shard that the budget limits.
     pub report_interval: Duration,
+    /// The path is long, so that its queue is kept short.
+    pub is_long: bool,
     /// More bytes in flight would only wait in a queue.
     pub is_full: bool,
     /// That queue is in front of the link, and not inside the server.

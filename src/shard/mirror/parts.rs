@@ -214,6 +214,13 @@ impl Parts {
         ctx.conns.paths.begin(path, ctx.now, self.latest_ticket, transfer);
     }
 
+    /// Precedes a poll of about `bytes` on `conn`, and measures its delay if that is worth a ping.
+    pub fn prepare_poll(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
+        if ctx.conns.paths.wants_ping(ctx.conns.slot(conn).path, bytes) {
+            ctx.conns.ping_before_poll(conn, ctx.out);
+        }
+    }
+
     pub fn latest_ticket(&self) -> Ticket {
         self.latest_ticket
     }

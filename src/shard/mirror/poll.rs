@@ -291,8 +291,9 @@ impl Poller {
         if parts.throttle.is_on {
             parts.throttle.handle_poll();
         }
-        parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
         let expected = self.expected_bytes(&parts.reader, poll);
+        parts.prepare_poll(ctx, parts.up, expected);
+        parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
         parts.begin_transfer(ctx, paced.path, expected, paced.allowance);
     }
 

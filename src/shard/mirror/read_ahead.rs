@@ -241,6 +241,7 @@ impl ReadAhead {
             from: PollFrom::Offset(offsets.start - 1),
             count: u32::try_from(count).unwrap_or(u32::MAX),
         };
+        parts.prepare_poll(ctx, conn, expected);
         parts.request_range(ctx, conn, poll, bytes);
         parts.begin_transfer(ctx, path, expected, allowance);
         let state = State::InFlight(parts.latest_ticket());

@@ -37,6 +37,9 @@ pub(crate) const MAX_PARTITIONS: u64 = 4096;
 /// two for each replica. The rest is for the topic's name and options.
 pub(crate) const TOPIC_REPLY: u64 = MAX_PARTITIONS * 96;
 
+/// Reply limit of a ping. It leaves room for the text of a refusal.
+const PING_REPLY: u32 = 4096;
+
 /// The request for a topic's identity and partitions.
 pub(crate) fn look_up(topic: &TopicName) -> Request {
     Request::Topic { stream: topic.stream.clone(), topic: topic.topic.clone() }
@@ -143,6 +146,8 @@ pub struct Conns {
     /// The scan of the reply that is being delivered.
     pub(crate) scanned: Option<Box<Scanned>>,
     pub(crate) paths: Paths,
+    /// The pings of [`Conns::ping_before_poll`] that are in flight.
+    pings: BTreeSet<Ticket>,
 }
 
 impl Conns {
@@ -504,6 +509,26 @@ impl Conns {
             timeout: self.slot(conn).cluster.request_timeout,
         }));
         ticket
+    }
+
+    /// Sends a ping, whose round trip counts as the delay of the request that follows it. The first
+    /// byte of a large poll comes late also on an idle link, because the server has to read all its
+    /// messages first, and a gateway has to send a whole block.
+    pub(crate) fn ping_before_poll(&mut self, conn: ConnId, out: &mut Vec<Output>) {
+        self.last_ticket += 1;
+        let (ticket, timeout) = (Ticket(self.last_ticket), self.slot(conn).cluster.request_timeout);
+        self.pings.insert(ticket);
+        let (request, reply_limit) = (Request::Ping, PING_REPLY);
+        out.push(Output::Command(Command::Request { conn, ticket, request, reply_limit, timeout }));
+    }
+
+    /// Takes the reply to such a ping. Returns false for the reply to any other request.
+    pub(super) fn handle_ping_reply(&mut self, now: Now, ticket: Ticket, is_ok: bool) -> bool {
+        let is_ping = self.pings.remove(&ticket);
+        if is_ping && is_ok {
+            self.handle_reply_begun(now, Ticket(ticket.0 + 1));
+        }
+        is_ping
     }
 
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {

@@ -378,6 +378,9 @@ impl Pipeline {
         result: Result<Reply, Failure>,
         out: &mut Vec<Output>,
     ) {
+        if self.conns.handle_ping_reply(now, ticket, result.is_ok()) {
+            return;
+        }
         let Some(to @ (conn, waiter)) = self.conns.answered(ticket) else { return };
         self.conns.end_transfer(now, conn, ticket, result.is_ok());
         match waiter.purpose {

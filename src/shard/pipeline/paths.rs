@@ -11,6 +11,9 @@ use crate::time::{Millis, Now};
 /// The connections over which a pipeline without pacing reads a distant backlog.
 const UNPACED_CONNECTIONS: usize = 20;
 
+/// A ping and its reply add less than 1 % to a poll of this size.
+const PINGED_BYTES: u64 = 64 << 10;
+
 /// Identifies a path on one shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PathId(usize);
@@ -81,6 +84,11 @@ impl Paths {
     /// See [`Grant::connections`].
     pub fn connections(&self, path: PathId) -> usize {
         self.grant(path).map_or(UNPACED_CONNECTIONS, |grant| grant.connections)
+    }
+
+    /// Whether a poll of this many bytes is worth [`super::conns::Conns::ping_before_poll`].
+    pub fn wants_ping(&self, path: PathId, bytes: u64) -> bool {
+        bytes >= PINGED_BYTES && self.grant(path).is_some_and(|grant| grant.is_long)
     }
 
     /// See [`Grant::is_full`].
