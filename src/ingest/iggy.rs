@@ -352,6 +352,13 @@ impl Reader {
         self.latest_per_message
     }
 
+    /// Lets the next poll ask for `count` messages of a known backlog, without the usual steps by
+    /// which the count grows. On a long path each step would cost a round trip.
+    pub(crate) fn raise_count(&mut self, count: u64) {
+        let count = count.min(self.end.saturating_sub(self.cursor)).min(u64::from(COUNT_MOST));
+        self.count = self.count.max(count as u32);
+    }
+
     /// The most messages that are likely to fit into `bytes`, and at least one. They end with a
     /// record, unless not even one record fits and `may_cut` allows a part of it.
     pub(crate) fn count_within(&self, bytes: u64, may_cut: bool) -> u64 {

@@ -6,15 +6,18 @@
 
 use std::time::Duration;
 
+use super::Direction;
 use super::sample::{TransferSample, least};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
 /// The queue that a long path is meant to have, as a part of its round trip and at least. Without
 /// any queue, the link would be idle whenever a request is a little late.
-const QUEUE_PART: f64 = 0.15;
+pub(super) const QUEUE_PART: f64 = 0.1;
 const LEAST_QUEUE: Duration = Duration::from_millis(5);
-/// The same on a short path. There the queue is usually inside the server, which works more
+/// The delay of a send is measured at its end, when its own bytes have lengthened the queue.
+const SEND_QUEUE_PART: f64 = 0.25;
+/// The queue on a short path. There the queue is usually inside the server, which works more
 /// efficiently with large requests.
 const SHORT_PATH_QUEUE: Duration = Duration::from_millis(50);
 /// The bytes of a request may take this long to pass, or up to six times as long to make up
@@ -31,6 +34,8 @@ const PATIENT_ROUNDS: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct BaseDelay {
+    /// See [`QUEUE_PART`].
+    queue_part: f64,
     /// The round trip of one packet.
     round_trip: Option<Duration>,
     /// The latency of the fastest request, which includes the server's disk and replicas.
@@ -43,6 +48,14 @@ pub(super) struct BaseDelay {
 }
 
 impl BaseDelay {
+    pub fn new(direction: Direction) -> BaseDelay {
+        let queue_part = match direction {
+            Direction::Read => QUEUE_PART,
+            Direction::Write => SEND_QUEUE_PART,
+        };
+        BaseDelay { queue_part, ..BaseDelay::default() }
+    }
+
     pub fn round_trip(&self) -> Duration {
         self.round_trip.or(self.latency).unwrap_or_default()
     }
@@ -58,7 +71,7 @@ impl BaseDelay {
     pub fn target_queue(&self) -> Duration {
         match self.round_trip() {
             short if short < LONG_PATH => SHORT_PATH_QUEUE,
-            long => long.mul_f64(QUEUE_PART).max(LEAST_QUEUE),
+            long => long.mul_f64(self.queue_part).max(LEAST_QUEUE),
         }
     }
 
@@ -100,6 +113,7 @@ impl BaseDelay {
         let expected = self.round_trip() + self.target_queue();
         let delay = self.delay_of(sample);
         *self = BaseDelay {
+            queue_part: self.queue_part,
             round_trip: delay.or(self.round_trip),
             latency: sample.least_latency,
             measured_at: Some(now),

@@ -47,6 +47,7 @@ pub(super) struct ConnectionCount {
     /// The smoothed rate.
     rate: f64,
     period_ends_at: Millis,
+    rate_before_period: f64,
     /// What the rounds of the current period have shown.
     had_queue: bool,
     had_slow_requests: bool,
@@ -81,18 +82,22 @@ impl ConnectionCount {
             self.end_period(now, load.shards);
         }
         self.period_ends_at = now + TRIAL.max(load.round_trip * TRIAL_ROUND_TRIPS);
+        self.rate_before_period = self.rate;
         self.had_queue = false;
         self.had_slow_requests = false;
     }
 
     fn end_period(&mut self, now: Millis, shards: usize) {
-        let failed = self.before_trial.take().filter(|before| self.rate < before.rate * GAIN);
+        let trial = self.before_trial.take();
+        let failed = trial.filter(|before| self.rate < before.rate * GAIN);
+        // While TCP's windows are still opening, the rate would rise without a trial too.
+        let is_rising = trial.is_none() && self.rate > self.rate_before_period * 2.0;
         if let Some(before) = failed {
             self.for_losses = before.for_losses;
             self.held_until = now + HOLD;
         } else if self.had_queue || !self.had_slow_requests {
             self.for_losses = self.for_losses.saturating_sub(1 + self.for_losses / 8);
-        } else if now >= self.held_until {
+        } else if now >= self.held_until && !is_rising {
             self.before_trial = Some(Baseline { for_losses: self.for_losses, rate: self.rate });
             self.for_losses = (2 * self.total()).min(MOST_PER_SHARD * shards);
         }

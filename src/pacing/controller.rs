@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use super::base_delay::{BaseDelay, LONGEST_ROUND_TRIPS};
+use super::base_delay::{BaseDelay, LONGEST_ROUND_TRIPS, QUEUE_PART};
 use super::connections::{ConnectionCount, PathLoad};
 use super::sample::{TransferReport, TransferSample};
 use super::shares::{ShardShare, ShardShares};
@@ -22,11 +22,16 @@ use crate::time::Millis;
 
 /// The first budget. A link of 256 kbit/s carries it in two seconds.
 const FIRST_BUDGET: u64 = 4 * SMALLEST_REQUEST;
-/// The growth in each round until the first queue appears. It outpaces TCP's slow start.
-const STARTUP_GROWTH: f64 = 3.0;
+/// The growth in each round until the first queue appears. A round takes two round trips, so this
+/// is the pace of TCP's slow start.
+const STARTUP_GROWTH: f64 = 4.0;
 /// The growth in the first, second, … consecutive round without a queue. It begins gently, because
 /// the queue of a full link also runs empty now and then.
-const GROWTH: [f64; 6] = [1.0, 1.0, 1.1, 1.25, 1.5, 2.0];
+const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
+/// Beyond this many round trips at the measured rate, the budget grows by [`SLOW_GROWTH`] at most.
+/// TCP's windows are the limit then, and a budget far ahead of them would flood the link later.
+const FAST_ROUND_TRIPS: f64 = 3.5;
+const SLOW_GROWTH: f64 = 1.2;
 /// No daemon has this much memory for requests.
 const LARGEST_BUDGET: f64 = (1_u64 << 40) as f64;
 /// Feeds take turns rather than divide the budget into more requests than this, or than there are
@@ -58,6 +63,9 @@ struct RoundOutcome {
     /// The bytes in flight on all shards.
     in_flight: f64,
     queue: f64,
+    /// The lesser of the queues of this round and the previous one. A round has only a few
+    /// requests, so a single long delay may be an accident.
+    lasting_queue: f64,
 }
 
 impl RoundOutcome {
@@ -88,6 +96,8 @@ pub(crate) struct PathController {
     sample: TransferSample,
     /// The mean latency in the previous round.
     latency: Duration,
+    /// The queueing delay in the previous round, in seconds.
+    queue: f64,
     /// Consecutive rounds in which the budget was the limit and no queue formed.
     calm_rounds: usize,
     base: BaseDelay,
@@ -107,8 +117,9 @@ impl PathController {
             round_lasts_until: Millis(0),
             sample: TransferSample::default(),
             latency: Duration::ZERO,
+            queue: 0.0,
             calm_rounds: 0,
-            base: BaseDelay::default(),
+            base: BaseDelay::new(direction),
             connections: ConnectionCount::default(),
             shares: ShardShares::new(shards),
             full_until: Millis(0),
@@ -179,13 +190,14 @@ impl PathController {
         }
         self.latency = Duration::from_secs_f64(sample.latency());
         let queue = self.base.handle_round(now, &sample).as_secs_f64();
-        let outcome = RoundOutcome { sample, in_flight, queue };
-        let has_queue = queue > self.base.target_queue().as_secs_f64() / 2.0;
+        let lasting_queue = std::mem::replace(&mut self.queue, queue).min(queue);
+        let outcome = RoundOutcome { sample, in_flight, queue, lasting_queue };
+        let target = self.base.target_queue().as_secs_f64();
+        let has_queue = queue > target / 2.0;
         self.calm_rounds = if sample.was_limited && !has_queue { self.calm_rounds + 1 } else { 0 };
-        self.detect_full_path(now, &outcome, has_queue);
+        self.detect_full_path(now, &outcome, lasting_queue > target / 2.0);
         let budget = self.next_budget(&outcome);
-        let is_cut_for_queue =
-            queue > 2.0 * self.base.target_queue().as_secs_f64() && budget < 0.95 * self.budget;
+        let is_cut_for_queue = lasting_queue > 2.0 * target && budget < 0.95 * self.budget;
         self.base.note_congestion(is_cut_for_queue || self.latency > self.base.longest_latency());
         self.budget = budget.clamp(SMALLEST_REQUEST as f64, LARGEST_BUDGET);
 
@@ -234,7 +246,7 @@ impl PathController {
     }
 
     fn next_budget(&self, outcome: &RoundOutcome) -> f64 {
-        let RoundOutcome { sample, in_flight, queue } = *outcome;
+        let RoundOutcome { sample, in_flight, queue, lasting_queue } = *outcome;
         let round_trip = self.base.round_trip().as_secs_f64();
         let target = self.base.target_queue().as_secs_f64();
         // A change of the budget by some part changes the latency, and with it the queue, by the
@@ -244,15 +256,17 @@ impl PathController {
         let fixed_latency = self.base.fixed_latency(&sample).as_secs_f64();
         let long_enough = fixed_latency * f64::from(LONGEST_ROUND_TRIPS);
         let request = sample.size().min(outcome.rate() * long_enough);
-        let needed = outcome.rate() * (fixed_latency + target) + request;
+        let needed = outcome.rate() * fixed_latency * (1.0 + QUEUE_PART) + request;
         let factor = match (self.phase, self.calm_rounds) {
             (PacingPhase::Startup, 1..) => STARTUP_GROWTH,
             (_, rounds @ 1..) => correction.max(GROWTH[rounds.min(GROWTH.len()) - 1]),
             // A queue cannot outgrow its buffer, so a long one understates the excess.
-            _ if queue > 2.0 * target => {
-                let by_queue = ((round_trip + target) / (round_trip + queue)).powi(2);
+            _ if lasting_queue > 2.0 * target => {
+                let by_queue = ((round_trip + target) / (round_trip + lasting_queue)).powi(2);
                 by_queue.min((needed / in_flight).sqrt())
             }
+            _ if lasting_queue > target => correction.min((needed / in_flight).powf(0.25)),
+            _ if queue > target => correction.max(0.95),
             _ => correction,
         };
         // A poll that is alone never meets a queue, because the only queue is its own reply.
@@ -261,7 +275,9 @@ impl PathController {
             true => factor.min(long_enough.max(target) / sample.transfer_time().max(1e-6)),
             false => factor,
         };
-        let mut budget = (self.budget * factor).max(needed);
+        let fast_limit = FAST_ROUND_TRIPS * outcome.rate() * (fixed_latency + target);
+        let limit = fast_limit.max(self.budget * SLOW_GROWTH);
+        let mut budget = (self.budget * factor).min(limit).max(needed);
         if !sample.was_limited {
             budget = if outcome.is_bulk() { budget.min(self.budget) } else { self.budget };
         }

@@ -13,7 +13,7 @@ use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
-use crate::ingest::iggy::{Outcome, PollRequest, Reader};
+use crate::ingest::iggy::{Outcome, PollRequest, RESERVE_LEAST, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
@@ -21,6 +21,7 @@ use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
+use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
@@ -32,6 +33,10 @@ const EMPTY_POLL_BYTES: u64 = 600;
 /// A poll that repeats a message to prove the history asks for at least this many new ones,
 /// whatever its path allows, unless they exceed [`send_size::LEAST`].
 const NEW_MESSAGES_PER_REPEAT: u64 = 8;
+
+/// On a long path, a poll of a backlog may ask for this many bytes at once. It is half of the least
+/// reservation, so larger messages than the earlier ones still fit the reply.
+const FIRST_FAR_POLL: u64 = RESERVE_LEAST / 2;
 
 /// A record that could not be read.
 #[derive(Debug)]
@@ -211,6 +216,9 @@ impl Poller {
         let most = u64::from(parts.plan.max_batch_bytes).min(room / 2);
         let target = bytes.max(range_size.unwrap_or(USUAL_BATCH.into())).min(most);
         parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
+        if parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH) {
+            parts.reader.raise_count(FIRST_FAR_POLL / parts.reader.likely_message_size());
+        }
         let Some(mut poll) = parts.reader.ask(now, target) else {
             return ctx.wake(Some(parts.reader.next_at()));
         };
