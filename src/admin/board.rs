@@ -59,7 +59,10 @@ pub(crate) struct Daemon {
 impl Daemon {
     /// Describes this process, started now.
     pub fn new(config: &Config, shards: u16) -> Daemon {
-        let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource::from(&**plan));
+        let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource {
+            lag_interval: Some(config.mirror_options(&plan.key).idle_pace.poll()),
+            ..ConfiguredSource::from(&**plan)
+        });
         let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from));
         let sources = sources.chain(config.refused.iter().map(ConfiguredSource::from));
         let advisor = Arc::new(Advisor::new(config));
@@ -120,14 +123,27 @@ pub(crate) struct ConfiguredSource {
     /// The members of a group share its units.
     pub is_shared: bool,
     pub advisor: Arc<Advisor>,
+    /// How often an idle mirror renews its lag.
+    pub lag_interval: Option<std::time::Duration>,
 }
 
 impl ConfiguredSource {
     /// A mirror of which only the key is known.
     pub fn new(key: SourceKey) -> ConfiguredSource {
         let (kind, capabilities, guarantee) = ("iggy", Capabilities::MIRROR, "at_least_once");
-        let (from, to, topics, is_shared, advisor) = Default::default();
-        Self { key, kind, capabilities, from, to, guarantee, topics, is_shared, advisor }
+        let (from, to, topics, is_shared, advisor, lag_interval) = Default::default();
+        Self {
+            key,
+            kind,
+            capabilities,
+            from,
+            to,
+            guarantee,
+            topics,
+            is_shared,
+            advisor,
+            lag_interval,
+        }
     }
 
     pub fn is_mirror(&self) -> bool {

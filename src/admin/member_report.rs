@@ -60,7 +60,10 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
         }
         (source.info.key.to_string(), part)
     });
-    Some((MemberReport { made_at: now.wall.0, sources: parts.collect() }, is_live))
+    Some((
+        MemberReport { made_at: now.wall.0, sources: parts.collect(), max_lag_age_ms: None },
+        is_live,
+    ))
 }
 
 /// `None` unless the daemon is a member, and so knows the others.

@@ -121,6 +121,7 @@ pub(super) struct SourceReport {
     to: String,
     guarantee: &'static str,
     lag_unit: Option<LagUnit>,
+    lag_interval_seconds: Option<u64>,
     commands: Vec<&'static str>,
     #[serde(flatten)]
     condition: ConditionReport,
@@ -324,6 +325,7 @@ pub(super) fn source_report_with(
         to: source.info.to.to_string(),
         guarantee: source.info.guarantee,
         lag_unit: capabilities.lag_unit,
+        lag_interval_seconds: source.info.lag_interval.map(|interval| interval.as_secs()),
         commands: capabilities.commands(),
         condition: source.into(),
         subject: source.subject.clone(),

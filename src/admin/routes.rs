@@ -29,7 +29,7 @@ use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
 use super::runtime::{self, Access, RuntimeApi};
 use super::{abandon, snapshot_request};
-use crate::config::{AdminToken, RouteTransform};
+use crate::config::{AdminToken, RouteTransform, value};
 use crate::shard::admin_command::{
     Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand, SnapshotCommand, SourceCommand,
 };
@@ -162,7 +162,19 @@ async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
     json(if report.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
-async fn status(State(shared): State<Arc<Shared>>) -> Response {
+/// With `?max_lag_age=2s`, the mirrors also renew older lags, which a later reply then shows.
+async fn status(State(shared): State<Arc<Shared>>, uri: Uri) -> Response {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    if let Some(text) = parameters.find_map(|parameter| parameter.strip_prefix("max_lag_age=")) {
+        let Ok(max_age) = value::duration(text) else {
+            let why = "max_lag_age is no duration of up to a year; write it as 2s or 500ms";
+            return refusal(StatusCode::BAD_REQUEST, why.to_owned());
+        };
+        if let Some(commands) = &shared.source_commands {
+            // If the channel is full, the lag stays visibly old, and the caller asks again.
+            _ = commands.send(SourceCommand::RenewLags(max_age));
+        }
+    }
     json(StatusCode::OK, &status_report(&shared.board.overview(), shared.board.now()))
 }
 

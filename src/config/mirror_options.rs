@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::idle_pace::IdlePace;
 use super::selection::Selection;
 use crate::batch::TopicName;
 use crate::time::Timestamp;
@@ -22,6 +23,7 @@ pub(crate) struct MirrorOptions {
     /// The limit on the whole source's reads from upstream.
     pub max_bytes_per_second: Option<u64>,
     pub max_upstream_connections: MaxConnections,
+    pub idle_pace: IdlePace,
     /// `initial_offset` as a time. The plan then says `InitialOffset::Earliest`.
     pub start_time: Option<Timestamp>,
 }

@@ -45,6 +45,10 @@ impl MirrorFeeds {
         self.homes.iter().map(|((topic, _), home)| (*topic, *home))
     }
 
+    pub fn count(&self) -> usize {
+        self.places.len()
+    }
+
     pub fn topic_of(&self, feed: FeedId) -> Option<usize> {
         self.places.get(&feed).map(|(topic, _)| *topic)
     }

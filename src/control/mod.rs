@@ -22,6 +22,7 @@ pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod group;
 pub(crate) mod held_topics;
+mod idle_summary;
 pub(crate) mod import;
 pub(crate) mod large_slot;
 mod machine;

@@ -20,7 +20,7 @@ use super::mirror_feeds::MirrorFeeds;
 use super::offsets::{self, task::OffsetSync};
 use super::policies::Policies;
 use super::readiness::{self, task::ReadinessWatch};
-use super::{Control, FeedHome, control_file, held_topics};
+use super::{Control, FeedHome, control_file, held_topics, idle_summary};
 use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
@@ -34,12 +34,13 @@ use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{FromControl, Input, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::mirror::watch::RENEW_AT_MOST_EVERY;
 use crate::shard::pipeline::source::save_failed;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::statefile::{SourceState, format};
-use crate::time::{Now, UnixMicros};
+use crate::time::{Millis, Now, UnixMicros};
 
 /// The most requests in flight that measure the lag. Each may fetch a message.
 const PROBES_AT_ONCE: usize = 8;
@@ -66,6 +67,8 @@ pub(crate) struct Source {
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
+    /// When [`Source::renew_topics`] last took effect.
+    renewed_at: Cell<Option<Millis>>,
     pub(super) offsets: Option<OffsetSync>,
     pub(super) readiness: ReadinessWatch,
     /// The operator has paused the source. The provisioner may not exist yet.
@@ -101,6 +104,7 @@ impl Source {
             feeds: RefCell::default(),
             shared: None,
             listed_at: Cell::new(None),
+            renewed_at: Cell::new(None),
             paused: Cell::new(false),
             held: RefCell::default(),
             needs_logout: Cell::new(false),
@@ -175,6 +179,26 @@ impl Source {
 
     pub(super) fn is_paused(&self) -> bool {
         self.paused.get()
+    }
+
+    pub(super) fn feed_count(&self) -> usize {
+        self.feeds.borrow().count()
+    }
+
+    /// Whether a listed topic is in this upstream stream, or a pattern can match one there.
+    pub(super) fn reads(&self, stream: &str) -> bool {
+        let mut patterns = self.options.selection.patterns.iter();
+        self.plan.topics.iter().any(|topic| *topic.upstream.stream == *stream)
+            || patterns.any(|entry| entry.pattern.stream.matches(stream))
+    }
+
+    /// Looks for new topics and partitions now, unless this call has done so within `max_age`.
+    pub(super) fn renew_topics(&self, now: Now, max_age: Duration) {
+        let max_age = max_age.max(RENEW_AT_MOST_EVERY);
+        if self.renewed_at.get().is_none_or(|at| now.mono.since(at) >= max_age) {
+            self.renewed_at.set(Some(now.mono));
+            self.update(|provisioner| provisioner.hurry_all(now));
+        }
     }
 
     /// Whether any task of the source has a session to end.
@@ -426,14 +450,19 @@ pub(crate) async fn run(
     machine.hold(now, &source.held.borrow().0);
     *machine.sharing() = source.shared.is_some().then(Sharing::default);
     source.machine.replace(Some(machine));
+    idle_summary::announce_pace(&control, &source);
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
     monoio::spawn(readiness::task::run(control.clone(), source.clone()));
     let clusters = [&source.plan.from, &source.plan.to]
         .map(|cluster| AdminClient::new(cluster, &control.resolver));
+    clusters
+        .iter()
+        .for_each(|cluster| cluster.link().set_idle_ping(source.options.idle_pace.ping()));
     let has_stepped = Notify::default();
     let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
     let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
-    source.ending.within(REPLY_GRACE, future::join(provision, measure)).await;
+    let summarize = idle_summary::run(&control, &source, clusters[0].link());
+    source.ending.within(REPLY_GRACE, future::join3(provision, measure, summarize)).await;
     source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
     for cluster in &clusters {
         cluster.close().await;

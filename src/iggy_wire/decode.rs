@@ -8,6 +8,9 @@
 //! send            count:4 | count x { stream:4 topic:4 partition:4 base_offset:8 }
 //! ```
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use iggy_binary_protocol::responses::messages::PollRoutingResponse;
 use iggy_binary_protocol::responses::streams::get_stream::TopicHeader;
@@ -326,6 +329,30 @@ fn options(body: &[u8]) -> Result<Vec<OptionInfo>, WireError> {
 fn streams(body: &[u8]) -> Result<Vec<StreamInfo>, WireError> {
     let (list, _) = GetStreamsResponse::decode(body).map_err(cold("stream list"))?;
     Ok(list.streams.into_iter().map(stream_info).collect())
+}
+
+/// The counters of a stream, which [`StreamInfo`] has no place for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StreamTotals {
+    pub created_at: u64,
+    pub topics: u32,
+    pub messages: u64,
+    pub bytes: u64,
+}
+
+/// The counters in a 0.9 server's list of streams, by name.
+pub(crate) fn stream_totals(body: &[u8]) -> Result<BTreeMap<Arc<str>, StreamTotals>, WireError> {
+    let (list, _) = GetStreamsResponse::decode(body).map_err(cold("stream list"))?;
+    let entry = |stream: StreamResponse| {
+        let totals = StreamTotals {
+            created_at: stream.created_at,
+            topics: stream.topics_count,
+            messages: stream.messages_count,
+            bytes: stream.size_bytes,
+        };
+        (stream.name.as_str().into(), totals)
+    };
+    Ok(list.streams.into_iter().map(entry).collect())
 }
 
 fn topics(body: &[u8]) -> Result<Vec<TopicInfo>, WireError> {

@@ -305,6 +305,8 @@ pub(crate) enum Query {
     Me,
     /// Every user may read itself: see [`Grants::decode`].
     User(u32),
+    /// Only on 0.9: see [`super::decode::stream_totals`].
+    Streams,
     /// The reply begins with the stream's id, and is empty if there is no such stream.
     Stream(WireIdentifier),
     /// The reply begins with the count, then the id and creation time of the first topic.
@@ -335,6 +337,7 @@ impl Query {
             Query::Attach(session) => (codes::ATTACH_CONSUMER_SESSION_CODE, session.clone()),
             Query::Me => (codes::GET_ME_CODE, Bytes::new()),
             Query::User(id) => (codes::GET_USER_CODE, WireIdentifier::numeric(*id).to_bytes()),
+            Query::Streams => (codes::GET_STREAMS_CODE, Bytes::new()),
             Query::Stream(stream) => (codes::GET_STREAM_CODE, stream.to_bytes()),
             Query::Topics(stream) => (codes::GET_TOPICS_CODE, stream.to_bytes()),
             Query::Topic(stream, topic) => {

@@ -20,12 +20,19 @@ pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
 use crate::sabotage::{self, Sabotage};
+use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
 /// Longest pause between two polls of an idle partition.
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
+/// After two messages within this time, a third one is expected for as long.
+pub(crate) const ACTIVE_FOR: Duration = Duration::from_secs(5);
+/// A reply with messages is isolated if the one before it came at least this much earlier.
+const ISOLATED_AFTER: Duration = Duration::from_secs(1);
+/// After this many isolated replies in a row, no second message is expected soon after a first.
+const ISOLATED_IN_A_ROW: u8 = 2;
 /// How many polls are made between two messages that arrive at a steady pace.
 const PAUSES: u32 = 3;
 /// A reply with this many messages is followed by the next poll at once.
@@ -108,6 +115,9 @@ pub struct Reader {
     found_at: Millis,
     /// A moving average of the time between such replies.
     gap: Duration,
+    /// How many of the latest such replies were isolated.
+    isolated: u8,
+    active_until: Millis,
     next_at: Millis,
     back_off_until: Millis,
     replied_at: Millis,
@@ -143,6 +153,8 @@ impl Reader {
             idle: Duration::ZERO,
             found_at: Millis(0),
             gap: Duration::ZERO,
+            isolated: 0,
+            active_until: Millis(0),
             next_at: Millis(0),
             back_off_until: Millis(0),
             replied_at: Millis(0),
@@ -267,6 +279,16 @@ impl Reader {
     /// True when the pauses between polls have reached their longest.
     pub fn is_idle(&self) -> bool {
         self.idle >= IDLE_LONGEST
+    }
+
+    /// Until when another message is expected, because the latest two came close together.
+    pub(crate) fn active_until(&self) -> Millis {
+        self.active_until
+    }
+
+    /// Whether the last reply came soon after messages that were not isolated.
+    pub(crate) fn was_busy_lately(&self) -> bool {
+        self.replied_at.since(self.found_at) < ACTIVE_FOR && self.isolated < ISOLATED_IN_A_ROW
     }
 
     /// Since when the log has been shorter than before.
@@ -591,6 +613,12 @@ impl Reader {
     /// Schedules the next poll after a reply with messages.
     fn found(&mut self, now: Millis, count: u32) {
         self.is_dense |= count >= DENSE;
+        let silence =
+            if self.found_at == Millis(0) { ACTIVE_FOR } else { now.since(self.found_at) };
+        self.isolated = if silence < ISOLATED_AFTER { 0 } else { self.isolated.saturating_add(1) };
+        if silence < ACTIVE_FOR {
+            self.active_until = now + ACTIVE_FOR;
+        }
         // A long silence does not predict the pace that follows. Messages found by the first poll
         // show only that the pause was too long.
         let most = if self.was_empty { (self.gap + IDLE_FIRST) * 2 } else { Duration::ZERO };
@@ -609,9 +637,13 @@ impl Reader {
         (self.was_empty, self.is_dense) = (true, false);
     }
 
-    /// Delays the next poll by `pause`, rounded up to whole milliseconds.
+    /// Delays the next poll by `pause`, rounded up to whole milliseconds. A distant partition whose
+    /// messages come one by one is idle at once, because the short pauses would only cost traffic.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
-        self.idle = pause.clamp(IDLE_FIRST, IDLE_LONGEST);
+        let is_distant = now.since(self.asked_at) >= LONG_PATH;
+        let is_sparse = self.isolated >= ISOLATED_IN_A_ROW;
+        let shortest = if is_distant && is_sparse { IDLE_LONGEST } else { IDLE_FIRST };
+        self.idle = pause.clamp(shortest, IDLE_LONGEST);
         self.next_at = now + (self.idle + Duration::from_micros(999));
     }
 

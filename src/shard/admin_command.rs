@@ -94,6 +94,8 @@ impl fmt::Debug for AdminRequest {
 pub(crate) enum SourceCommand {
     Snapshot(SnapshotCommand),
     Reopen(ReopenCommand),
+    /// Every mirror asks upstream again for what it last saw longer ago than this.
+    RenewLags(std::time::Duration),
 }
 
 /// Stops a source, and starts it from its saved state unless a command has locked that.

@@ -20,6 +20,7 @@ use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::pacing::{Grant, PathKey, TransferReport};
 use crate::shard::admin_command::{Abandon, Answer, SnapshotOrder};
 use crate::shard::mirror::event::MirrorEvent;
+use crate::shard::mirror::watch::IdleEvent;
 use crate::shard::pipeline::leaving::Removed;
 use crate::shard::routed::RoutedSpec;
 use crate::shard::wait::{ConnEvent, WaitCommand};
@@ -39,6 +40,8 @@ pub(crate) enum Input {
     /// It may precede its feed, because the worker starts first.
     Worker(FeedId, WorkerEvent),
     Mirror(FeedId, MirrorEvent),
+    /// For the watches of this mirror's idle partitions.
+    Idle(SourceKey, IdleEvent),
     Snapshot(SnapshotOrder),
     /// The shard's new part of a path's budget.
     Grant(Box<(PathKey, Grant)>),
@@ -60,6 +63,8 @@ pub(crate) enum Output {
     /// From now on, verify this connection's long poll replies while they arrive →
     /// [`Input::Scanned`]. It only saves time: a feed scans a reply that comes without one.
     Scan(ConnId),
+    /// This connection may stay silent for so long before it is pinged.
+    IdlePing(ConnId, Duration),
     Worker(FeedId, WorkerRequest),
     /// For the controller of a path, which may answer with [`Input::Grant`].
     Transfers(Box<(PathKey, TransferReport)>),

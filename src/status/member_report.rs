@@ -32,6 +32,9 @@ pub(crate) struct MemberReport {
     /// When it was made, in Unix microseconds by the member's clock.
     pub made_at: u64,
     pub sources: BTreeMap<String, Part>,
+    /// Since the member's previous report, a caller has asked it for lags no older than this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_lag_age_ms: Option<u64>,
 }
 
 /// One member's part of a source.
@@ -51,6 +54,12 @@ pub(crate) struct Part {
 }
 
 impl MemberReport {
+    /// The age beyond which the receiver renews its lags for the sender's caller. It is less than
+    /// the caller's, because [`MemberReport::received`] makes the answer look older than it is.
+    pub fn requested_lag_age(&self) -> Option<Duration> {
+        self.max_lag_age_ms.map(|age| Duration::from_millis(age).saturating_sub(TRANSIT * 2))
+    }
+
     /// Dates the lags by the receiver's clock, at the earliest. The clocks need not agree.
     pub fn received(mut self, at: UnixMicros) -> MemberReport {
         let made_at = at.0.saturating_sub(TRANSIT.as_micros() as u64);

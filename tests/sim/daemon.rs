@@ -199,7 +199,7 @@ impl Daemon {
                 self.execute(world, number, command);
             }
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
-            Output::Scan(_) => {}
+            Output::Scan(_) | Output::IdlePing(..) => {}
             Output::Transfers(transfers) => {
                 let (path, report) = *transfers;
                 let now = world.agenda.clock().mono;

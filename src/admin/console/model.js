@@ -24,7 +24,9 @@ export function coverGroup({ sources }) {
 /** Sets `isLagStale` on each source and partition whose upstream has not confirmed its end lately. */
 export function markStaleLag({ daemon, sources }) {
   for (const source of sources) {
-    const isRecent = Date.parse(daemon.now) - Date.parse(source.totals.lag_as_of) <= STALE_MS;
+    const idleMs = source.status === "Running" ? (source.lag_interval_seconds ?? 0) * 1000 : 0;
+    const age = Date.parse(daemon.now) - Date.parse(source.totals.lag_as_of);
+    const isRecent = age <= STALE_MS + idleMs;
     for (const part of [source, ...source.feeds]) part.isLagStale = !isRecent;
   }
 }

@@ -2,7 +2,8 @@
 //!
 //! A lag of zero proves nothing by itself: it may be the last figure from an upstream that no
 //! longer answers. It counts only if the daemon has asked upstream after the wait began. Then
-//! everything that upstream held at that moment has been acked.
+//! everything that upstream held at that moment has been acked. An idle mirror asks rarely, so each
+//! request of the wait tells it to ask at once ([`super::client::Client::renewing_status`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

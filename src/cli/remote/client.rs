@@ -25,6 +25,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A partition with full histories of gaps and changes takes about 10 KiB of the status.
 const MAX_REPLY_BYTES: u64 = 128 << 20;
 
+/// A renewed lag must be clearly younger than the wait, although the clocks round to milliseconds.
+const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
+
 pub(super) const UNDER_WAY: &str =
     "the command is still under way; `tidegate status` shows its result";
 
@@ -71,7 +74,26 @@ impl Client {
 
     /// `/status`, and its body as it came. The request ends within `timeout`.
     pub fn status(&self, timeout: Option<Duration>) -> Result<(Report, Vec<u8>), Error> {
-        let body = self.read("/status", timeout.unwrap_or(REQUEST_TIMEOUT).min(REQUEST_TIMEOUT))?;
+        self.read_status("/status", timeout)
+    }
+
+    /// The same, and the daemon's mirrors ask upstream again for the ends that they have not seen
+    /// within the last `elapsed`. A later status shows them. An older daemon ignores the request.
+    pub fn renewing_status(
+        &self,
+        elapsed: Duration,
+        timeout: Option<Duration>,
+    ) -> Result<(Report, Vec<u8>), Error> {
+        let max_age = elapsed.saturating_sub(RENEWAL_MARGIN).as_millis();
+        self.read_status(&format!("/status?max_lag_age={max_age}ms"), timeout)
+    }
+
+    fn read_status(
+        &self,
+        path: &str,
+        timeout: Option<Duration>,
+    ) -> Result<(Report, Vec<u8>), Error> {
+        let body = self.read(path, timeout.unwrap_or(REQUEST_TIMEOUT).min(REQUEST_TIMEOUT))?;
         Ok((self.parse(&body)?, body))
     }
 

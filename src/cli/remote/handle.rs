@@ -23,6 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::cli) struct SourceHandle {
     client: Client,
     key: String,
+    opened_at: Instant,
 }
 
 impl SourceHandle {
@@ -37,12 +38,14 @@ impl SourceHandle {
         let config = admin.is_none().then(|| config.to_owned());
         let target = TargetArgs { config, admin, token_file, ca_file };
         let client = Client::new(&target).map_err(failure)?;
-        Ok(SourceHandle { client, key: key.to_owned() })
+        Ok(SourceHandle { client, key: key.to_owned(), opened_at: Instant::now() })
     }
 
-    /// The source's object in `/status`.
+    /// The source's object in `/status`. An idle mirror also polls at once, unless it has done so
+    /// since the handle was made, so that a cutover does not wait for `idle_interval`.
     pub fn status(&self) -> Result<Value, Failure> {
-        let (report, body) = self.client.status(None).map_err(failure)?;
+        let status = self.client.renewing_status(self.opened_at.elapsed(), None);
+        let (report, body) = status.map_err(failure)?;
         report.source(&self.key).map_err(failure)?;
         let mut status: Value = serde_json::from_slice(&body).unwrap_or_default();
         let sources = status.get_mut("sources").and_then(Value::as_array_mut);

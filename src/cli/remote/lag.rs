@@ -7,8 +7,10 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::model::{Report, Source};
 pub(super) use crate::config::LagUnit as Unit;
+use crate::status::Status;
 
-/// A lag older than this is shown as a lower bound. A healthy source renews it every 10 s.
+/// A lag older than this is shown as a lower bound. A healthy source renews it every 10 s. An idle
+/// mirror states its own interval, which is added while it runs, because it watches upstream.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +21,7 @@ pub(super) struct Lag {
     pub amount: Option<u64>,
     /// `amount` counts everything that upstream held this long ago. `None` if that is unknown.
     pub age: Option<Duration>,
+    pub stale_after: Duration,
 }
 
 impl Lag {
@@ -37,7 +40,13 @@ impl Lag {
                 Some(routed?.pending.bytes)
             }
         });
-        Lag { unit, amount, age }
+        Lag { unit, amount, age, stale_after: Lag::stale_after(source) }
+    }
+
+    /// The age beyond which a lag of this source is a lower bound.
+    pub fn stale_after(source: &Source) -> Duration {
+        let interval = source.lag_interval_seconds.filter(|_| source.condition.is(Status::Running));
+        STALE_AFTER.saturating_add(Duration::from_secs(interval.unwrap_or(0)))
     }
 
     /// The amount, unless it is a zero that upstream has not confirmed lately.
@@ -46,7 +55,7 @@ impl Lag {
     }
 
     fn is_recent(self) -> bool {
-        self.age.is_some_and(|age| age <= STALE_AFTER)
+        self.age.is_some_and(|age| age <= self.stale_after)
     }
 }
 
@@ -92,7 +101,16 @@ mod tests {
             (source["lag_unit"], source["commands"]) = (json!(unit), json!([]));
             source
         };
+        let idle = |status: &str, age| {
+            let mut source = mirror(&[Some(0)], Some(age));
+            source["lag_interval_seconds"] = json!(60);
+            source["status"] = json!(status);
+            source
+        };
         for (source, shown) in [
+            (idle("Running", 89), "0 msg"),
+            (idle("Running", 91), "unknown"),
+            (idle("Degraded", 31), "unknown"),
             (stating(Some("file_bytes")), "2.00 KiB of files"),
             (stating(Some("newer_unit")), "not measured"),
             (stating(None), "not measured"),

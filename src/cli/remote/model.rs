@@ -115,6 +115,7 @@ pub(super) struct Source {
     /// Both are absent from the report of an older daemon.
     lag_unit: Option<serde_json::Value>,
     commands: Option<Vec<Text>>,
+    pub lag_interval_seconds: Option<u64>,
     #[serde(flatten)]
     pub condition: Condition,
     pub subject: Text,

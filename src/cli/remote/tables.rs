@@ -121,6 +121,7 @@ pub(super) fn partitions(report: &Report, source: &Source) -> Table {
         (state, headroom.map_or(u64::MAX, |it| it as u64), Reverse(behind))
     };
     feeds.sort_by_cached_key(rank);
+    let stale_after = Lag::stale_after(source);
     let all_run = source.condition.is(Status::Running);
     let rows = feeds.into_iter().map(|feed| {
         // The source's age is that of its oldest feed. A feed that has stopped explains it.
@@ -131,7 +132,8 @@ pub(super) fn partitions(report: &Report, source: &Source) -> Table {
             feed.partition.to_string(),
             feed.condition.to_string(),
             rate(feed.messages_per_second),
-            Lag { unit: Some(Unit::Messages), amount: feed.lag_messages, age }.to_string(),
+            Lag { unit: Some(Unit::Messages), amount: feed.lag_messages, age, stale_after }
+                .to_string(),
             feed.position.to_string(),
         ];
         row.extend(cells(&feed.backlog));

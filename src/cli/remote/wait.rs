@@ -32,10 +32,10 @@ pub(super) fn run(
     loop {
         let elapsed = began.elapsed();
         let left = || timeout.map(|it| it.saturating_sub(began.elapsed()).max(MIN_REQUEST_TIME));
-        let (exit, progress) = match client.status(left()) {
+        let (exit, progress) = match client.renewing_status(elapsed, left()) {
             Ok((status, body)) => {
                 let status = if members.is_empty() { status.cover_group() } else { status };
-                let others = members.iter().map(|member| ask(member, left()));
+                let others = members.iter().map(|member| ask(member, elapsed, left()));
                 let others = others.collect::<Result<Vec<_>, _>>()?;
                 let others: Vec<Answer<'_>> =
                     others.iter().map(|it| it.as_ref().map_err(String::as_str)).collect();
@@ -63,8 +63,12 @@ pub(super) fn run(
 }
 
 /// A member that does not answer may own nothing, so only other errors end the wait.
-fn ask(member: &Client, timeout: Option<Duration>) -> Result<Result<Report, String>, Error> {
-    match member.status(timeout) {
+fn ask(
+    member: &Client,
+    elapsed: Duration,
+    timeout: Option<Duration>,
+) -> Result<Result<Report, String>, Error> {
+    match member.renewing_status(elapsed, timeout) {
         Ok((report, _)) => Ok(Ok(report)),
         Err(Error::Unreachable(why)) => Ok(Err(why)),
         Err(error) => Err(error),

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::config::budget::LARGEST_BATCH;
 use crate::config::clusters::Clusters;
+use crate::config::idle_pace::IdlePace;
 use crate::config::mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 use crate::config::plan::{
     InitialOffset, MirrorPlan, OnBadRecord, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
@@ -103,7 +104,8 @@ pub(super) fn read(
         max_retry_interval,
         reset_grace: interval("reset_grace", 60),
         state_interval: section.duration_or("state_interval", Duration::from_secs(1)),
-        discovery_interval: interval("discovery_interval", 5),
+        discovery_interval: section
+            .interval_or("discovery_interval", options.idle_pace.discovery()),
         degraded_after: interval("degraded_after", 60),
         commit_failure_threshold: section.count_or("commit_failure_threshold", u32::MAX, 16),
         verify_checksums: section.boolean_or("verify_checksums", true),
@@ -142,6 +144,7 @@ fn read_options(
         sync_permissions: section.boolean_or("sync_permissions", false),
         on_bad_record: read_on_bad_record(section),
         max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
+        idle_pace: IdlePace::read(section),
         start_time,
     }
 }

@@ -21,7 +21,7 @@ use crate::config::{
 pub(crate) const KIND: &str = "iggy_routed";
 
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
-const MIRROR_KEYS: [(&[&str], &str); 11] = [
+const MIRROR_KEYS: [(&[&str], &str); 12] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
     (&["partitions"], "the number of the upstream partition is the partition key"),
     (&["state_interval"], "it saves its position after each acked batch"),
@@ -32,6 +32,7 @@ const MIRROR_KEYS: [(&[&str], &str); 11] = [
     (&["standalone_consumers"], "it keeps no map of offsets"),
     (&["sync_permissions"], "its topics are no copies of upstream's"),
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
+    (&["idle_interval"], "poll_interval sets how often it polls an idle partition"),
     (&["max_upstream_connections"], "it reads over one connection"),
 ];
 

@@ -73,6 +73,8 @@ pub(super) struct Group {
     send_until: Cell<Instant>,
     status: RefCell<Published>,
     reports: RefCell<Reports>,
+    /// The age of lags that the next report asks the other members for.
+    requested_lag_age: Cell<Option<Duration>>,
     make_report: MakeReport,
     lease: Duration,
     drain_timeout: Duration,
@@ -129,6 +131,7 @@ impl Group {
             send_until: Cell::new(Instant::now()),
             status: RefCell::new(Published { publish, status, version, reports, findings }),
             reports: RefCell::default(),
+            requested_lag_age: Cell::default(),
             make_report,
             lease: plan.lease,
             drain_timeout: config.daemon.drain_timeout,
@@ -278,11 +281,18 @@ impl Group {
         }
     }
 
+    /// Asks the other members to renew the lags that are older than `max_age`.
+    pub fn request_lags(&self, max_age: Duration) {
+        let lowest = self.requested_lag_age.get().map_or(max_age, |known| known.min(max_age));
+        self.requested_lag_age.set(Some(lowest));
+    }
+
     /// Hands the member a report of the published status, if one is due.
     pub fn send_report(&self, control: &Control) {
         let (now, view) = (control.clock.now().mono, self.view.borrow());
         let is_due = self.member.borrow().wants_report(now, &view);
-        let Some((report, is_live)) = is_due.then(&self.make_report).flatten() else { return };
+        let Some((mut report, is_live)) = is_due.then(&self.make_report).flatten() else { return };
+        report.max_lag_age_ms = self.requested_lag_age.take().map(|age| age.as_millis() as u64);
         self.update(|member| {
             let stored = member.id().and_then(|id| view.reports.get(&id)).map(|(_, it)| it);
             reports::encode(report, stored).into_iter().for_each(|it| member.set_report(it));
@@ -342,7 +352,11 @@ impl Group {
         // A read may show reports that are as old as their leases.
         let age = if update.is_complete { self.lease } else { Duration::ZERO };
         let units = view.apply(update);
-        self.reports.borrow_mut().handle_update(&view, control.clock.now().wall, age);
+        let requested =
+            self.reports.borrow_mut().handle_update(&view, control.clock.now().wall, age);
+        if let Some(max_age) = requested {
+            super::idle_summary::renew_lags(control, max_age);
+        }
         self.update(|member| member.handle_update(now, &view, &units));
     }
 

@@ -20,14 +20,24 @@ pub(super) struct Reports(BTreeMap<LeaseId, (Revision, Arc<MemberReport>)>);
 
 impl Reports {
     /// Takes the reports that are new in the view, and were written at most `age` ago.
-    pub fn handle_update(&mut self, view: &View, now: UnixMicros, age: Duration) {
+    /// Returns the lowest age of lags that they ask for.
+    pub fn handle_update(
+        &mut self,
+        view: &View,
+        now: UnixMicros,
+        age: Duration,
+    ) -> Option<Duration> {
         let written_at = UnixMicros(now.0.saturating_sub(age.as_micros() as u64));
         self.0.retain(|id, (known, _)| view.reports.get(id).is_some_and(|it| it.0 == *known));
+        let mut requested = Vec::new();
         for (id, (revision, bytes)) in &view.reports {
-            self.0
-                .entry(*id)
-                .or_insert_with(|| (*revision, Arc::new(decode(bytes).received(written_at))));
+            self.0.entry(*id).or_insert_with(|| {
+                let report = decode(bytes).received(written_at);
+                requested.extend(report.requested_lag_age());
+                (*revision, Arc::new(report))
+            });
         }
+        requested.into_iter().min()
     }
 
     /// Changes whenever a report arrives.
@@ -54,5 +64,6 @@ pub(super) fn encode(mut report: MemberReport, stored: Option<&Bytes>) -> Option
         report.sources.remove(&largest);
         bytes = serde_json::to_vec(&report).ok()?;
     }
-    stored.is_none_or(|it| decode(it).sources != report.sources).then(|| bytes.into())
+    let differs = |stored: &Bytes| decode(stored).sources != report.sources;
+    (report.max_lag_age_ms.is_some() || stored.is_none_or(differs)).then(|| bytes.into())
 }

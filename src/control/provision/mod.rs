@@ -350,6 +350,15 @@ impl Provisioner {
         }
     }
 
+    /// Looks for new topics, and for new partitions of every running topic, now.
+    pub(crate) fn hurry_all(&mut self, now: Now) {
+        self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
+        let topics = self.topics.values_mut();
+        for topic in topics.filter(|topic| topic.condition.status == Status::Running) {
+            topic.due = topic.due.min(now.mono);
+        }
+    }
+
     /// What the latest replies mean for feeds, by topic index and partition.
     pub(crate) fn take_events(&mut self) -> Vec<((usize, u32), MirrorEvent)> {
         std::mem::take(&mut self.rounds.events)

@@ -61,6 +61,8 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
     let (plan, options, watch) = (&*source.plan, &*source.options, &source.readiness);
     let up = AdminClient::new(&plan.from, &control.resolver);
     let down = AdminClient::new(&plan.to, &control.resolver);
+    up.link().set_idle_ping(options.idle_pace.ping());
+    down.link().set_idle_ping(options.idle_pace.ping());
     let is_allowed = || !source.is_paused() && !source.ending.is_set();
     while !source.ending.is_set() {
         let began = control.clock.now().mono;

@@ -53,8 +53,10 @@ use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
 use crate::shard::wait::{Capabilities, ConnEvent, WaitCommand};
 use crate::time::Millis;
 
-/// An idle socket is pinged after this long.
+/// An idle socket is pinged after this long, unless its owner asks for a longer time.
 pub const IDLE_PING: Duration = Duration::from_secs(5);
+/// The longest silence towards a 0.10 server, which by default ends a session after 36 s of it.
+const LEASE_PING: Duration = Duration::from_secs(25);
 /// The longest that a close waits for its logout.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
 /// The largest reply frame to a request of the client's own.
@@ -250,6 +252,11 @@ impl Client {
 
     pub fn take_query_reply(&mut self) -> Option<Bytes> {
         self.query_reply.take()
+    }
+
+    /// Lets the sockets stay silent for this long before they are pinged.
+    pub fn set_idle_ping(&mut self, silence: Duration) {
+        self.pool.idle_ping = silence;
     }
 
     /// Starts or cancels a wait.

@@ -57,6 +57,8 @@ pub(super) enum Reach {
 pub(super) struct Pool {
     pub cluster: Arc<ClusterPlan>,
     pub login: Login,
+    /// See [`super::Client::set_idle_ping`].
+    pub idle_ping: Duration,
     pub outputs: VecDeque<Output>,
     pub notices: VecDeque<Notice>,
     /// The calls that were in flight on sockets that are gone.
@@ -78,6 +80,7 @@ impl Pool {
         Pool {
             cluster,
             login,
+            idle_ping: super::IDLE_PING,
             outputs: VecDeque::new(),
             notices: VecDeque::new(),
             lost: BTreeSet::new(),
@@ -343,7 +346,7 @@ impl Pool {
 
     fn watch(&mut self, now: Millis, socket: SocketId) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
-        let overdue = open.handle_timeout(now, self.cluster.request_timeout);
+        let overdue = open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping);
         let timed_out = |owner| Notice::Failed(owner, Failure::TimedOut);
         self.notices.extend(overdue.timed_out.into_iter().map(timed_out));
         if let Some(cause) = overdue.cause {

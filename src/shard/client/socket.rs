@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::routes::Partition;
-use super::{IDLE_PING, SocketProgress};
+use super::{IDLE_PING, LEASE_PING, SocketProgress};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
@@ -304,7 +304,12 @@ impl Socket {
     }
 
     /// Takes the overdue requests out and schedules the next check.
-    pub fn handle_timeout(&mut self, now: Millis, ping_timeout: Duration) -> Overdue {
+    pub fn handle_timeout(
+        &mut self,
+        now: Millis,
+        ping_timeout: Duration,
+        idle_ping: Duration,
+    ) -> Overdue {
         let (mut found, heard) = (Overdue::default(), self.heard_at);
         self.flights.retain(|number, flight| {
             flight.deadline(heard).is_none_or(|at| at > now) || found.keeps(*number, flight)
@@ -315,7 +320,7 @@ impl Socket {
         if is_stuck && !self.flights.values().any(is_timed) {
             found.cause.get_or_insert(ConnError::Silent(ping_timeout));
         }
-        let idle_at = self.idle_at();
+        let idle_at = self.idle_at(idle_ping);
         if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
             found.ping = Some(ping_timeout);
         }
@@ -329,10 +334,13 @@ impl Socket {
     }
 
     /// When a ping is due. On 0.10 the session's lease needs a frame, whatever is in flight.
-    fn idle_at(&self) -> Option<Millis> {
+    /// Pings are four times as frequent there, because the server may have a shorter lease.
+    fn idle_at(&self, idle_ping: Duration) -> Option<Millis> {
         match self.dialect {
-            Dialect::V09 => self.flights.is_empty().then(|| self.heard_at + IDLE_PING),
-            Dialect::V010 => Some(self.wrote_at + IDLE_PING),
+            Dialect::V09 => {
+                self.flights.is_empty().then(|| self.heard_at + idle_ping.max(IDLE_PING))
+            }
+            Dialect::V010 => Some(self.wrote_at + (idle_ping / 4).clamp(IDLE_PING, LEASE_PING)),
         }
     }
 }

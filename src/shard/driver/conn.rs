@@ -156,6 +156,10 @@ impl Conn {
         self.shared.drive(|client, now| client.wait(now, command));
     }
 
+    pub(super) fn set_idle_ping(&self, silence: Duration) {
+        self.shared.client.borrow_mut().set_idle_ping(silence);
+    }
+
     pub(super) fn scan_polls(&self) {
         self.shared.scans_polls.set(true);
     }

@@ -108,6 +108,7 @@ pub(crate) struct SharedLink {
     change_turn: Semaphore,
     /// How often the link has looked for the leader.
     leader_searches: Cell<u64>,
+    idle_ping: Cell<Duration>,
 }
 
 #[derive(Default)]
@@ -145,7 +146,13 @@ impl SharedLink {
             dial_turn: Semaphore::new(1),
             change_turn: Semaphore::new(1),
             leader_searches: Cell::new(0),
+            idle_ping: Cell::new(super::conn::IDLE_PING),
         })
+    }
+
+    /// Lets the connections that are dialled from now on stay silent for this long before a ping.
+    pub fn set_idle_ping(&self, silence: Duration) {
+        self.idle_ping.set(silence);
     }
 
     /// The least round trip that the kernel has measured, while the link is connected.
@@ -322,7 +329,10 @@ impl SharedLink {
 
     fn open(&self) -> Rc<Session> {
         let node = self.state.borrow().node.clone();
-        Session::open(self.cluster.clone(), node, self.resolver.clone(), self.memory.clone())
+        let session =
+            Session::open(self.cluster.clone(), node, self.resolver.clone(), self.memory.clone());
+        session.set_idle_ping(self.idle_ping.get());
+        session
     }
 
     /// The connection, which is dialled if there is none. A caller that has waited since before a

@@ -328,6 +328,11 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                     conn.wait(command);
                 }
             }
+            Output::IdlePing(conn, silence) => {
+                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+                    conn.set_idle_ping(silence);
+                }
+            }
             Output::Scan(conn) => {
                 if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
                     conn.scan_polls();

@@ -9,8 +9,8 @@
 //!   [`read_ahead`] reads a backlog over the connections of a [`read_pool`], and
 //!   [`send_claims`] spreads the busy feeds over the connections to the destination.
 //!
-//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with
-//! [`waits`] where the server can announce new messages.
+//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with a
+//! [`topic_watch`] for each topic, or with [`waits`] where the server can announce new messages.
 
 mod bad_record;
 pub(crate) mod bottleneck;
@@ -42,5 +42,6 @@ pub(crate) mod send_claims;
 pub(crate) mod stop;
 mod tail;
 pub(crate) mod throttle;
+mod topic_watch;
 mod waits;
 pub(crate) mod watch;

@@ -11,8 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::watch::{IDLE_LOOKUP, IDLE_POLL, WatchCtx, Watched};
+use super::watch::{RETRY, WatchCtx, Watched};
 use crate::batch::{FeedId, TopicName};
+use crate::config::IdlePace;
 use crate::iggy_wire::ServerError;
 use crate::ingest::iggy::Reader;
 use crate::shard::event::{ConnId, Failure, Output, Wake};
@@ -22,10 +23,11 @@ use crate::time::Millis;
 /// The most groups that wait on one connection. A server admits 64 reads of a session by default,
 /// and the polls need the rest.
 const GROUPS_PER_CONNECTION: usize = 48;
-/// A waiting feed polls when its end was last confirmed longer ago than this.
-const CONFIRM_WITHIN: Duration = IDLE_POLL.saturating_mul(2);
+/// A waiting feed whose end no wait confirms polls every [`IdlePace::poll`]. Beside a busy
+/// partition it polls this many times as often, because the answers may be hiding its messages.
+const BESIDE_BUSY: u32 = 6;
 /// A wait costs the server a read for each partition, so a group's waits start this much apart for
-/// each of them. They are never further apart than lookups would be.
+/// each of them. They are never further apart than [`RETRY`].
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
 /// After so many consecutive failures a group does not wait for [`SUSPENSION`].
 const TRIES: u32 = 3;
@@ -50,6 +52,7 @@ struct Group {
     feeds: BTreeMap<(u32, FeedId), u64>,
     /// It has a wait in flight or due.
     is_active: bool,
+    pace: IdlePace,
     wait: Option<WaitId>,
     started_at: Millis,
     /// The earliest start of the next wait.
@@ -62,7 +65,7 @@ struct Group {
 
 impl Waits {
     /// Lets a quiet feed wait. Returns false if its group cannot.
-    pub fn join(&mut self, now: Millis, feed: &Watched<'_>) -> bool {
+    pub fn join(&mut self, now: Millis, feed: &Watched<'_>, pace: IdlePace) -> bool {
         let parts = &*feed.parts;
         let key = (parts.up, parts.topic.upstream.clone());
         let group = self.groups.entry(key.clone()).or_default();
@@ -77,6 +80,7 @@ impl Waits {
             *load += 1;
             group.is_active = true;
         }
+        group.pace = pace;
         let offset = parts.reader.awaited_offset();
         if group.feeds.insert((parts.partition, parts.id), offset) != Some(offset) {
             self.due.insert((group.next_at, key));
@@ -118,10 +122,10 @@ impl Waits {
         self.last_id += 1;
         let (id, targets) = (WaitId(self.last_id), group.targets());
         let pause = PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        group.next_at = cx.now + pause.clamp(Duration::from_millis(1), IDLE_LOOKUP);
+        group.next_at = cx.now + pause.clamp(Duration::from_millis(1), RETRY);
         (group.wait, group.started_at) = (Some(id), cx.now);
         group.started += 1;
-        let wait = Wait { id, topic: key.1.clone(), targets, duration: IDLE_POLL };
+        let wait = Wait { id, topic: key.1.clone(), targets, duration: group.pace.wait() };
         cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
         self.in_flight.insert(id, key);
     }
@@ -147,19 +151,20 @@ impl Waits {
         }
         let goes_on = is_answered && cx.now >= group.suspended_until;
         let (now, asked_at) = (cx.now, group.started_at);
+        let has_messages = findings.values().any(|finding| *finding == Finding::Messages);
+        let confirm_within = group.pace.poll() / if has_messages { BESIDE_BUSY } else { 1 };
         group.wake_unless(cx, |partition, feed| {
             let reader = &mut feed.parts.reader;
             let has_to_poll = match findings.get(&partition) {
                 Some(finding) => take_finding(reader, *finding, asked_at),
-                None => reader.end_as_of().is_none_or(|at| now.since(at) > CONFIRM_WITHIN),
+                None => reader.end_as_of().is_none_or(|at| now.since(at) > confirm_within),
             };
             goes_on && !has_to_poll
         });
         self.due.remove(&(group.next_at, key.clone()));
-        let has_messages = findings.values().any(|it| *it == Finding::Messages);
         if !has_messages {
             // A server that does not wait must not be asked without a pause.
-            group.next_at = group.started_at + IDLE_LOOKUP;
+            group.next_at = group.started_at + RETRY;
         }
         group.wait = None;
         self.due.insert((group.next_at, key));

@@ -1,20 +1,29 @@
 //! Watches the idle partitions of a topic together, so that they need not be polled one by one.
 //!
 //! Where the server can announce new messages, the partitions wait for that ([`Waits`]). Otherwise
-//! one topic lookup tells which partitions have new messages. When many topics of a stream are due,
-//! one listing of the stream tells which topics to look up. These are only hints: such a feed still
-//! polls every [`IDLE_POLL`]. Feeds that do not poll at all, because they stopped or wait for the
-//! destination or the disk, get their lag from a lookup every [`LAG_LOOKUP`].
+//! each level tells where to look at the next, and the smallest request is the most frequent one:
+//!
+//! ```text
+//! summary of all streams ─▶ listing of a stream ─▶ lookup of a topic ─▶ poll of a partition
+//! (the control thread)      (if it has many topics)  ([`TopicWatch`])
+//! ```
+//!
+//! These are only hints, so an idle feed still polls every [`IdlePace::poll`]. Feeds that do not
+//! poll at all, because they stopped or wait for the destination or the disk, get their lag from a
+//! lookup every [`IdlePace::lag_lookup`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::parts::Parts;
+use super::topic_watch::{TopicTotals, TopicWatch, WatchPolicy};
 use super::waits::Waits;
 use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
+use crate::ingest::iggy::ACTIVE_FOR;
 use crate::shard::event::{Failure, Output, Wake};
 use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
 use crate::shard::pipeline::feeds::Feeds;
@@ -22,30 +31,41 @@ use crate::shard::pipeline::reserve::{Reserve, Use};
 use crate::shard::wait::{WaitId, Waited};
 use crate::time::Millis;
 
-/// How often an idle topic is looked up.
-pub(super) const IDLE_LOOKUP: Duration = Duration::from_millis(50);
-/// How often a watched feed polls by itself, and how long a wait lasts.
-pub(super) const IDLE_POLL: Duration = Duration::from_secs(5);
-/// How often the end offsets of feeds that do not poll are looked up.
-const LAG_LOOKUP: Duration = Duration::from_secs(1);
-/// At most this many of those lookups are sent per [`IDLE_LOOKUP`]. The others take their turn.
+/// A request that is due but cannot be sent is tried again after this time.
+pub(super) const RETRY: Duration = Duration::from_millis(50);
+/// A feed that has had no reply for this long, and is not watched, has a stale lag.
+const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
+/// At most this many lookups for stale lags are sent per [`RETRY`]. The others take their turn.
 const LAG_LOOKUPS_AT_ONCE: usize = 12;
-/// A stream with more due topics than this is listed.
+/// However often callers ask for [`IdleEvent::RenewEnds`], an end that is this young is kept.
+pub(crate) const RENEW_AT_MOST_EVERY: Duration = Duration::from_millis(250);
+/// A stream is listed if that saves more than this many lookups.
 const FEW_TOPICS: usize = 4;
-/// The listing interval grows by [`IDLE_LOOKUP`] per this many topics, because the cost does too.
-const LISTED_AT_ONCE: u64 = 256;
-/// A topic that a listing shows as changed is looked up for this long, because a server's partition
-/// counts may lag its topic counts.
-const CHANGED_FOR: Duration = Duration::from_millis(200);
+/// Listings are another [`RETRY`] apart for each this many topics, because the cost grows too.
+const LISTED_AT_ONCE: u32 = 256;
 /// The initial reply limit of a listing, enough for about 2,000 topics.
 const LIST_REPLY: u64 = 1 << 20;
 /// The topics of a stream with a longer listing are looked up one by one.
 const LIST_MOST: u64 = 4 << 20;
-/// After this many consecutive failures, a listing is only tried every [`IDLE_POLL`].
+/// After this many consecutive failures, a listing is only tried every [`LIST_RETRY`].
 const LIST_TRIES: u32 = 2;
+const LIST_RETRY: Duration = Duration::from_secs(5);
 
 type TopicKey = (SourceKey, TopicName);
 type StreamKey = (SourceKey, Arc<str>);
+
+/// What the control thread tells a shard about the idle partitions of one mirror.
+#[derive(Clone, Debug)]
+pub(crate) enum IdleEvent {
+    /// The source starts with this pace. It precedes the source's feeds.
+    Pace(IdlePace),
+    /// A summary shows a change in these streams. Until [`IdleEvent::SummaryLost`], every further
+    /// change is reported too.
+    StreamsChanged(Arc<[Arc<str>]>),
+    SummaryLost,
+    /// Every idle feed whose end is older than this polls at once.
+    RenewEnds(Duration),
+}
 
 /// A mirror feed as the watches see it.
 pub(crate) struct Watched<'a> {
@@ -79,7 +99,9 @@ impl Watched<'_> {
 
     /// Neither watched nor polling, so its lag is out of date.
     fn has_stale_lag(&self, now: Millis) -> bool {
-        !self.is_quiet() && now.since(self.parts.reader.replied_at()) >= LAG_LOOKUP
+        let reader = &self.parts.reader;
+        let is_renewing = self.is_copying && reader.is_idle() && reader.is_waiting();
+        !self.is_quiet() && !is_renewing && now.since(reader.replied_at()) >= LAG_STALE_AFTER
     }
 }
 
@@ -125,25 +147,17 @@ pub(crate) fn loan_for(purpose: Purpose) -> Use {
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     waits: Waits,
-    topics: BTreeMap<TopicKey, Watch>,
+    /// A source without an entry has the default policy.
+    policies: BTreeMap<SourceKey, WatchPolicy>,
+    topics: BTreeMap<TopicKey, TopicWatch>,
     lists: BTreeMap<StreamKey, List>,
     /// No watch is due before this time.
     next_at: Wake,
     lag_lookup_at: Millis,
+    /// When each source's stale lags are looked up next.
+    lag_rounds: BTreeMap<SourceKey, Millis>,
     /// One feed of each topic that is yet to be looked up for its lag.
     stale: VecDeque<FeedId>,
-}
-
-#[derive(Debug, Default)]
-struct Watch {
-    idle: BTreeSet<FeedId>,
-    next_at: Millis,
-    is_in_flight: bool,
-    /// Creation time, message count and size in the latest listing.
-    listed: Option<(u64, u64, u64)>,
-    /// A listing or a wait showed a change, so the topic is looked up until a reply arrives after
-    /// this time.
-    changed_until: Option<Millis>,
 }
 
 #[derive(Debug, Default)]
@@ -155,34 +169,92 @@ struct List {
     failures: u32,
 }
 
+/// What has come of the wish to list a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    Sent,
+    /// An earlier listing is in flight, or the reserve has no room.
+    Postponed,
+    /// Listings do not work for this stream, so its topics are looked up one by one.
+    Unavailable,
+}
+
 /// The due topics of one stream, each with a feed whose connection is up.
 #[derive(Debug, Default)]
 struct Due {
     changed: Vec<(TopicKey, FeedId)>,
     quiet: Vec<(TopicKey, FeedId)>,
+    /// One of the quiet topics is not active.
+    has_silent: bool,
 }
 
 impl Watches {
+    /// The pace of a mirror that the control thread has started.
+    pub fn pace_of(&self, source: &SourceKey) -> Option<IdlePace> {
+        self.policies.get(source).map(|policy| policy.pace)
+    }
+
+    fn policy(&self, source: &SourceKey) -> WatchPolicy {
+        self.policies.get(source).copied().unwrap_or_default()
+    }
+
     /// Watches a feed if it is quiet. Returns when it then polls by itself.
     pub fn watch_if_quiet(&mut self, now: Millis, conns: &Conns, feed: Watched<'_>) -> Wake {
         if !feed.is_quiet() {
             return None;
         }
+        let pace = self.policy(&feed.parts.plan.key).pace;
         if conns.slot(feed.parts.up).capabilities.can_wait {
             if feed.parts.reader.reported_end() > feed.parts.reader.cursor() {
                 return None;
             }
-            if self.waits.join(now, &feed) {
+            if self.waits.join(now, &feed, pace) {
                 feed.parts.reader.park();
                 return Some(Millis::NEVER);
             }
         }
-        let watch = self.topics.entry(feed.key()).or_default();
-        watch.idle.insert(feed.parts.id);
+        let watch = self.topics.entry(feed.key()).or_insert_with(|| TopicWatch::new(now));
+        let Parts { id, partition, reader, .. } = feed.parts;
+        if watch.is_ahead_of(*partition, reader) && reader.next_at() <= now + RETRY {
+            return None;
+        }
+        watch.join(now, *id, reader);
         self.next_at = earlier(self.next_at, watch.next_at);
-        let at = feed.parts.reader.replied_at() + IDLE_POLL;
-        feed.parts.reader.sleep_until(at);
+        let at =
+            reader.replied_at() + if reader.was_busy_lately() { ACTIVE_FOR } else { pace.poll() };
+        reader.sleep_until(at);
         Some(at)
+    }
+
+    pub fn handle_event(&mut self, cx: &mut WatchCtx<'_>, source: SourceKey, event: IdleEvent) {
+        match event {
+            IdleEvent::Pace(pace) => {
+                self.policies.insert(source, WatchPolicy { pace, is_summarized: false });
+            }
+            IdleEvent::StreamsChanged(streams) => {
+                for stream in streams.iter() {
+                    let key = (source.clone(), stream.clone());
+                    for (_, watch) in of_stream(&mut self.topics, &key) {
+                        watch.handle_stream_changed(cx.now);
+                        self.next_at = earlier(self.next_at, watch.next_at);
+                    }
+                }
+                self.policies.entry(source).or_default().is_summarized = true;
+            }
+            IdleEvent::SummaryLost => {
+                for (_, watch) in self.topics.iter_mut().filter(|(key, _)| key.0 == source) {
+                    watch.handle_stream_changed(cx.now);
+                    self.next_at = earlier(self.next_at, watch.next_at);
+                }
+                self.policies.entry(source).or_default().is_summarized = false;
+            }
+            IdleEvent::RenewEnds(max_age) => renew_ends(cx, &source, max_age),
+        }
+    }
+
+    pub fn remove_source(&mut self, source: &SourceKey) {
+        self.policies.remove(source);
+        self.lag_rounds.remove(source);
     }
 
     /// Forgets a feed that has no request in flight, and the watches that only it needed.
@@ -190,7 +262,7 @@ impl Watches {
         self.waits.remove_feed(id);
         self.topics.retain(|_, watch| {
             watch.idle.remove(&id);
-            watch.is_in_flight || !watch.idle.is_empty()
+            watch.is_in_flight() || !watch.idle.is_empty()
         });
         self.lists.retain(|(source, stream), list| {
             let is_of_stream = |key: &TopicKey| (&key.0, &key.1.stream) == (source, stream);
@@ -201,9 +273,8 @@ impl Watches {
     pub fn handle_waited(&mut self, cx: &mut WatchCtx<'_>, id: WaitId, waited: Waited) {
         for id in self.waits.handle_waited(cx, id, waited) {
             let Some(key) = cx.feed(id).map(|feed| feed.key()) else { continue };
-            let watch = self.topics.entry(key).or_default();
-            watch.idle.insert(id);
-            watch.changed_until = watch.changed_until.max(Some(cx.now));
+            let watch = self.topics.entry(key).or_insert_with(|| TopicWatch::new(cx.now));
+            watch.handle_incomplete_wait(cx.now, id);
             self.next_at = earlier(self.next_at, watch.next_at);
         }
     }
@@ -234,13 +305,28 @@ impl Watches {
         earlier(self.next_at, self.lag_lookup_at)
     }
 
+    /// Queues one feed of each topic that has a stale lag, if its source's round is due.
+    fn queue_stale_lags(&mut self, cx: &mut WatchCtx<'_>) {
+        let mut seen = BTreeSet::new();
+        for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
+            if cx.conns.is_up(feed.parts.up)
+                && feed.has_stale_lag(cx.now)
+                && self.lag_rounds.get(&feed.parts.plan.key).is_none_or(|at| *at <= cx.now)
+                && seen.insert(feed.key())
+            {
+                self.stale.push_back(feed.parts.id);
+            }
+        }
+        for (source, _) in seen {
+            let next_round = cx.now + self.policy(&source).pace.lag_lookup();
+            self.lag_rounds.insert(source, next_round);
+        }
+    }
+
     /// Looks up the next topics that have a feed with a stale lag.
     fn look_up_lag(&mut self, cx: &mut WatchCtx<'_>) {
         if self.stale.is_empty() {
-            let mut seen = BTreeSet::new();
-            let feeds = cx.feeds.mirrors_mut().map(|feed| feed.watched());
-            let stale = feeds.filter(|it| cx.conns.is_up(it.parts.up) && it.has_stale_lag(cx.now));
-            self.stale.extend(stale.filter(|it| seen.insert(it.key())).map(|it| it.parts.id));
+            self.queue_stale_lags(cx);
         }
         for _ in 0..LAG_LOOKUPS_AT_ONCE {
             // A topic keeps its turn while the reserve has no room.
@@ -253,26 +339,27 @@ impl Watches {
                 cx.request(id, lookup, Purpose::Look, TOPIC_REPLY);
             }
         }
-        self.lag_lookup_at = cx.now + if self.stale.is_empty() { LAG_LOOKUP } else { IDLE_LOOKUP };
+        self.lag_lookup_at = cx.now + if self.stale.is_empty() { LAG_STALE_AFTER } else { RETRY };
     }
 
-    /// The due topics by stream. They are due again after [`IDLE_LOOKUP`] in any case.
+    /// The due topics by stream. They are due again after [`RETRY`] unless a request is sent.
     fn take_due(&mut self, cx: &mut WatchCtx<'_>) -> BTreeMap<StreamKey, Due> {
         let mut found: BTreeMap<StreamKey, Due> = BTreeMap::new();
         self.next_at = None;
-        for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight) {
+        for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight()) {
             if watch.next_at <= cx.now {
-                let is_changed = watch.changed_until.is_some();
+                let is_changed = watch.is_changed();
                 watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.needs_lookups(is_changed)));
                 if watch.idle.is_empty() {
                     continue;
                 }
-                watch.next_at = cx.now + IDLE_LOOKUP;
+                watch.next_at = cx.now + RETRY;
                 let is_up = |id: &&_| {
                     cx.feed(**id).map(|it| it.parts.up).is_some_and(|up| cx.conns.is_up(up))
                 };
                 if let Some(feed) = watch.idle.iter().find(is_up) {
                     let due = found.entry((key.0.clone(), key.1.stream.clone())).or_default();
+                    due.has_silent |= !is_changed && !watch.is_active(cx.now);
                     let topics = if is_changed { &mut due.changed } else { &mut due.quiet };
                     topics.push((key.clone(), *feed));
                 }
@@ -283,43 +370,59 @@ impl Watches {
     }
 
     fn query_stream(&mut self, cx: &mut WatchCtx<'_>, stream: &StreamKey, mut due: Due) {
-        // A stream stays listed, so that topics which are due alone join the others.
-        let wants_list = due.quiet.len() > FEW_TOPICS || self.lists.contains_key(stream);
-        if wants_list && self.list(cx, stream, due.quiet.first().map(|(_, feed)| *feed)) {
-            // Align the topics in time, so that one listing serves them all.
-            let steps = 1 + self.topics.len() as u64 / LISTED_AT_ONCE;
-            let every = steps * IDLE_LOOKUP.as_millis() as u64;
-            let next_at = Millis((cx.now.0 / every + 1) * every);
-            for (key, _) in due.quiet.drain(..) {
-                self.topics.entry(key).and_modify(|watch| watch.next_at = next_at);
+        // A few active topics are looked up alone, so that they do not cost a listing of the rest.
+        let served = of_stream(&mut self.topics, stream)
+            .filter(|(_, watch)| !watch.idle.is_empty())
+            .filter(|(_, watch)| due.has_silent || watch.is_active(cx.now));
+        if served.count() > FEW_TOPICS
+            && let Some(&(_, feed)) = due.quiet.first()
+        {
+            let listing = self.list(cx, stream, feed);
+            if listing == Listing::Sent {
+                self.schedule_listed(cx.now, stream);
+            }
+            if listing != Listing::Unavailable {
+                due.quiet.clear();
             }
         }
         for (key, feed) in due.changed.into_iter().chain(due.quiet) {
             if cx.request(feed, look_up(&key.1), Purpose::Watch, TOPIC_REPLY) {
-                self.topics.entry(key).and_modify(|watch| watch.is_in_flight = true);
+                self.topics.entry(key).and_modify(|watch| watch.handle_sent(cx.now));
             }
         }
     }
 
-    /// Lists a stream unless that is in flight. Returns whether listings work for this stream.
-    fn list(&mut self, cx: &mut WatchCtx<'_>, key: &StreamKey, feed: Option<FeedId>) -> bool {
+    /// A listing serves every topic of its stream, so the pause of each one begins anew.
+    fn schedule_listed(&mut self, now: Millis, stream: &StreamKey) {
+        let policy = self.policy(&stream.0);
+        let count = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
+        let shortest = policy.pace.active_lookup() + RETRY * (count / LISTED_AT_ONCE);
+        for (_, watch) in of_stream(&mut self.topics, stream) {
+            if !watch.idle.is_empty() && !watch.is_changed() {
+                watch.next_at = now + watch.pause(now, policy).max(shortest);
+                self.next_at = earlier(self.next_at, watch.next_at);
+            }
+        }
+    }
+
+    fn list(&mut self, cx: &mut WatchCtx<'_>, key: &StreamKey, feed: FeedId) -> Listing {
         let list = self.lists.entry(key.clone());
         let list = list.or_insert(List { limit: LIST_REPLY, ..List::default() });
         let works = list.failures < LIST_TRIES;
-        if list.limit > LIST_MOST || (!works && cx.now < list.requested_at + IDLE_POLL) {
-            return false;
+        if list.limit > LIST_MOST || (!works && cx.now < list.requested_at + LIST_RETRY) {
+            return Listing::Unavailable;
         }
-        if let Some(feed) = feed.filter(|_| !list.is_in_flight)
-            && cx.request(
-                feed,
-                Request::Topics { stream: key.1.clone() },
-                Purpose::List,
-                list.limit,
-            )
-        {
-            (list.is_in_flight, list.requested_at) = (true, cx.now);
+        let request = Request::Topics { stream: key.1.clone() };
+        let is_sent = !list.is_in_flight && cx.request(feed, request, Purpose::List, list.limit);
+        if is_sent {
+            list.is_in_flight = true;
+            list.requested_at = cx.now;
         }
-        works
+        match (works, is_sent) {
+            (false, _) => Listing::Unavailable,
+            (true, false) => Listing::Postponed,
+            (true, true) => Listing::Sent,
+        }
     }
 
     /// Takes a reply. The caller has returned its loan.
@@ -332,73 +435,42 @@ impl Watches {
         let Some(key) = cx.feed(to.feed).map(|feed| feed.key()) else { return };
         match (to.purpose, reply) {
             (Purpose::List, reply) => self.handle_list(cx.now, &(key.0, key.1.stream), reply),
-            (Purpose::Watch, Ok(Reply::Topic(info))) => self.handle_lookup(cx, &key, info.as_ref()),
+            (Purpose::Watch, Ok(Reply::Topic(info))) => self.handle_lookup(cx, &key, info),
             (Purpose::Watch, _) => self.handle_lookup(cx, &key, None),
             (_, Ok(Reply::Topic(Some(info)))) if !cx.draining => update_lag(cx, &key, &info),
             _ => {}
         }
     }
 
-    /// Makes the topics due that a listing shows as changed.
+    /// Makes the topics due that a listing shows as changed, and all of them if it has failed.
     fn handle_list(&mut self, now: Millis, key: &StreamKey, reply: Result<Reply, Failure>) {
         let Some(list) = self.lists.get_mut(key) else { return };
-        list.is_in_flight = false;
-        let topics = match reply {
-            Ok(Reply::Topics(topics)) => topics,
-            Err(Failure::TooLarge { size }) => {
-                let size = u64::from(size);
-                list.limit = if size > LIST_MOST { size } else { (2 * size).min(LIST_MOST) };
-                return;
+        let topics = list.handle_reply(reply);
+        let shown: Option<HashMap<&str, TopicTotals>> = topics.as_ref().map(|topics| {
+            topics.iter().map(|info| (info.name.as_str(), TopicTotals::of(info))).collect()
+        });
+        for (name, watch) in of_stream(&mut self.topics, key) {
+            match &shown {
+                Some(shown) => watch.handle_listed(now, shown.get(&*name.topic).copied()),
+                None => watch.next_at = watch.next_at.min(now + RETRY),
             }
-            // A user who may read a topic may not be allowed to list the stream.
-            Err(Failure::Refused(code))
-                if code == ServerError::UNAUTHORIZED || (ServerError { code }).is_unsupported() =>
-            {
-                list.limit = u64::MAX;
-                return;
-            }
-            _ => {
-                list.failures = list.failures.saturating_add(1);
-                return;
-            }
-        };
-        list.failures = 0;
-        let shown: HashMap<&str, _> = topics
-            .iter()
-            .map(|it| (it.name.as_str(), (it.created_at, it.messages_count, it.size)))
-            .collect();
-        let first = (key.0.clone(), TopicName { stream: key.1.clone(), topic: Arc::default() });
-        for ((source, name), watch) in self.topics.range_mut(first..) {
-            if (source, &name.stream) != (&key.0, &key.1) {
-                break;
-            }
-            let listed = shown.get(&*name.topic).copied();
-            if !watch.idle.is_empty() && (listed.is_none() || listed != watch.listed) {
-                // A topic's first listing leads to one lookup, for messages since its last poll.
-                let period = if watch.listed.is_some() { CHANGED_FOR } else { Duration::ZERO };
-                (watch.listed, watch.changed_until) = (listed, Some(now + period));
-                (watch.next_at, self.next_at) = (now, Some(now));
+            if !watch.idle.is_empty() {
+                self.next_at = earlier(self.next_at, watch.next_at);
             }
         }
     }
 
-    /// Wakes the feeds that have new messages. If the lookup failed, all poll to find out why.
-    fn handle_lookup(&mut self, cx: &mut WatchCtx<'_>, key: &TopicKey, info: Option<&TopicInfo>) {
+    /// Wakes the feeds whose partitions have changed. After a failure, all poll to find out why.
+    fn handle_lookup(&mut self, cx: &mut WatchCtx<'_>, key: &TopicKey, info: Option<TopicInfo>) {
+        let policy = self.policy(&key.0);
         let Some(watch) = self.topics.get_mut(key) else { return };
-        watch.is_in_flight = false;
-        watch.changed_until.take_if(|until| cx.now >= *until);
-        watch.next_at = cx.now + IDLE_LOOKUP;
-        self.next_at = earlier(self.next_at, watch.next_at);
         for id in &watch.idle {
             let Some(Watched { parts, .. }) = cx.feed(*id) else { continue };
-            if let Some(info) = info {
+            if let Some(info) = &info {
                 let Some(row) = info.partition(parts.partition) else { continue };
-                // An empty partition and one with a single message both report offset 0.
-                let end =
-                    if row.messages_count == 0 { 0 } else { row.current_offset.saturating_add(1) };
                 if info.created_at != parts.ledger.entry().upstream_created_at {
                     parts.history.is_verified = false;
-                } else if end <= parts.reader.cursor() {
+                } else if !watch.calls_for_poll(info, row, &parts.reader) {
                     continue;
                 }
             }
@@ -406,8 +478,55 @@ impl Watches {
             parts.reader.nudge();
             cx.ready.push_back(*id);
         }
-        if info.is_none() {
-            watch.idle.clear();
+        watch.handle_lookup(cx.now, info, policy);
+        self.next_at = earlier(self.next_at, watch.next_at);
+    }
+}
+
+impl List {
+    /// The topics of the stream, unless the listing has failed.
+    fn handle_reply(&mut self, reply: Result<Reply, Failure>) -> Option<Vec<TopicInfo>> {
+        self.is_in_flight = false;
+        match reply {
+            Ok(Reply::Topics(topics)) => {
+                self.failures = 0;
+                return Some(topics);
+            }
+            Err(Failure::TooLarge { size }) => {
+                let size = u64::from(size);
+                self.limit = if size > LIST_MOST { size } else { (2 * size).min(LIST_MOST) };
+            }
+            // A user who may read a topic may not be allowed to list the stream.
+            Err(Failure::Refused(code))
+                if code == ServerError::UNAUTHORIZED || (ServerError { code }).is_unsupported() =>
+            {
+                self.limit = u64::MAX;
+            }
+            _ => self.failures = self.failures.saturating_add(1),
+        }
+        None
+    }
+}
+
+/// The watches of one stream's topics.
+fn of_stream<'a>(
+    topics: &'a mut BTreeMap<TopicKey, TopicWatch>,
+    (source, stream): &'a StreamKey,
+) -> impl Iterator<Item = (&'a TopicName, &'a mut TopicWatch)> {
+    let first = (source.clone(), TopicName { stream: stream.clone(), topic: Arc::default() });
+    let following = topics.range_mut(first..);
+    let own = following.take_while(move |(key, _)| key.0 == *source && key.1.stream == *stream);
+    own.map(|(key, watch)| (&key.1, watch))
+}
+
+/// Makes the idle feeds of a source poll, unless upstream has confirmed their ends lately.
+fn renew_ends(cx: &mut WatchCtx<'_>, source: &SourceKey, max_age: Duration) {
+    let max_age = max_age.max(RENEW_AT_MOST_EVERY);
+    for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
+        let is_old = feed.parts.reader.end_as_of().is_none_or(|at| cx.now.since(at) >= max_age);
+        if is_old && feed.parts.plan.key == *source && feed.is_quiet() {
+            feed.parts.reader.nudge();
+            cx.ready.push_back(feed.parts.id);
         }
     }
 }

@@ -604,6 +604,10 @@ impl Slot {
         }
     }
 
+    pub(crate) fn source(&self) -> &SourceKey {
+        &self.source
+    }
+
     /// The slot's target, if it is a specific node.
     pub fn node(&self) -> Option<&Arc<str>> {
         self.node.as_ref()

@@ -207,10 +207,16 @@ impl Pipeline {
                 self.feeds.handle_mirror(id, event);
                 self.ready.push_back(id);
             }
+            Input::Idle(source, event) => {
+                self.with_watches(now, out, |watches, cx| watches.handle_event(cx, source, event));
+            }
             Input::Snapshot(order) => {
                 self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
             }
-            Input::Remove(source, timeout) => self.leaving.add_source(source, now.mono + timeout),
+            Input::Remove(source, timeout) => {
+                self.watches.remove_source(&source);
+                self.leaving.add_source(source, now.mono + timeout);
+            }
             Input::Release(id) => {
                 self.leaving.add_feed(id);
                 self.ready.push_back(id);
@@ -235,6 +241,8 @@ impl Pipeline {
                 self.conns.up(conn, place);
                 self.conns.close_if_unwanted(conn, out);
                 let slot = self.conns.slot(conn);
+                let pace = self.watches.pace_of(slot.source());
+                out.extend(pace.map(|pace| Output::IdlePing(conn, pace.ping())));
                 self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
             }
             Event::ConnDown { conn, cause } => {

@@ -15,6 +15,7 @@ mod first_sight;
 mod gateway;
 mod history;
 mod holes;
+mod idle;
 mod lag;
 mod limits;
 mod nodes;

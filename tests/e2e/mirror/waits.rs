@@ -18,9 +18,10 @@ fn brokers(test: &str) -> Option<Loopbacks> {
     Loopbacks::of(test, Versions { up: ServerVersion::V0_10, ..Versions::chosen() }, 1)
 }
 
-/// A shard has four upstream connections.
+/// A shard has four upstream connections. A wait lasts 3.6 s, and an unconfirmed end 9 s.
 fn one_shard(brokers: &Loopbacks, partitions: u32) -> Rig {
-    Rig::new(&brokers.pair, partitions).with(|config| config.daemon("shards", 1))
+    Rig::new(&brokers.pair, partitions)
+        .with(|config| config.daemon("shards", 1).source("idle_interval", "30ms"))
 }
 
 /// Waits until so many reads are parked, and neither a poll nor a fetch has come for a while.
@@ -47,6 +48,12 @@ fn lag_as_of(daemon: &Daemon) -> Option<String> {
     source(daemon, "mirror")?["totals"]["lag_as_of"].as_str().map(str::to_owned)
 }
 
+fn now_at(daemon: &Daemon) -> String {
+    eventually(limit(), "the time", || {
+        daemon.status()?["daemon"]["now"].as_str().map(str::to_owned)
+    })
+}
+
 #[track_caller]
 fn assert_no_errors(rig: &Rig, daemon: &Daemon) {
     for partition in 0..rig.partitions {
@@ -65,10 +72,9 @@ fn idle_partitions_on_every_primary_are_caught_up_without_a_poll() {
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     until_parked(up, 12);
-    let (polls, config) = (up.requests(POLL), rig.home.config_file().display().to_string());
-    let wait = ["status", "--wait-caught-up", "--timeout", "1m", "--config", &config];
-    let (code, out, err) = rig.home.run(&wait);
-    assert_eq!((code, up.requests(POLL)), (0, polls), "{out}{err}");
+    let (polls, idle_since) = (up.requests(POLL), now_at(&daemon));
+    eventually(limit(), "a later lag", || lag_as_of(&daemon).filter(|time| *time > idle_since));
+    assert_eq!(up.requests(POLL), polls);
 }
 
 #[test]
@@ -82,9 +88,7 @@ fn the_lag_is_renewed_although_no_wait_lasts() {
         }
         let daemon = rig.start();
         until_parked(up, 4);
-        let idle_since = eventually(limit(), "the time", || {
-            daemon.status()?["daemon"]["now"].as_str().map(str::to_owned)
-        });
+        let idle_since = now_at(&daemon);
         eventually(limit(), "a later lag", || {
             if !is_cut {
                 (0..4).for_each(|it| rig.write(it, rig.up_end(it)..rig.up_end(it) + 1));
@@ -160,7 +164,7 @@ fn idle_partitions_are_not_polled_and_wake_for_a_message_of_any_size() {
     rig.copied(&mut daemon);
     until_parked(up, 4);
     let [polls, fetches, lookups] = [POLL, FETCH, TOPIC_LOOKUP].map(|it| up.requests(it));
-    // Longer than the 5 s after which a feed that does not wait polls.
+    // Longer than a wait, and than the 5 s after which a feed that does not wait polls.
     throughout(Duration::from_millis(5_500), "no poll", || up.requests(POLL) == polls);
     assert!(up.requests(FETCH) > fetches && up.requests(TOPIC_LOOKUP) < lookups + 40);
 

@@ -12,11 +12,11 @@ fn many_idle_partitions_are_watched_together() {
     let before = w.polls(32);
     w.run(10 * SECOND);
     let idle = w.polls(32) - before;
-    assert!(idle <= 32 * 4, "{idle} polls in 10 s of idling");
+    assert!(idle <= 32, "{idle} polls in 10 s of idling");
     w.write(true, 17, 0, 5);
     let at = w.now;
     w.until("woken", |w| copied(w, 17, 5));
-    assert!(w.now - at <= 120, "{} ms from write to ack", w.now - at);
+    assert!(w.now - at <= 220, "{} ms from write to ack", w.now - at);
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn many_idle_topics_are_listed_together_and_the_one_with_news_is_found() {
     w.write(true, 0, 0, 5);
     let at = w.now;
     w.until("woken", |w| copied(w, 0, 5));
-    assert!(w.now - at <= 200, "{} ms from write to ack", w.now - at);
+    assert!(w.now - at <= 220, "{} ms from write to ack", w.now - at);
 }
 
 /// The reserve has room for eight lists at once: every stream has its turn.
@@ -71,7 +71,7 @@ fn topics_are_looked_at_one_by_one_while_their_list_fails() {
             w.write(true, 0, round, 1);
             let at = w.now;
             w.until("woken", |w| copied(w, 0, round + 1));
-            assert!(w.now - at <= 200, "{} ms from write to ack", w.now - at);
+            assert!(w.now - at <= 220, "{} ms from write to ack", w.now - at);
         }
         w.lists_fail = None;
         w.run(10 * SECOND);
@@ -79,4 +79,27 @@ fn topics_are_looked_at_one_by_one_while_their_list_fails() {
         w.run(10 * SECOND);
         assert!(w.asked().topics - before <= 10, "the list stands in for them again");
     }
+}
+
+#[test]
+fn a_message_every_second_is_found_soon_and_costs_a_distant_partition_few_polls() {
+    let mut w = world(1);
+    w.latency = 40;
+    w.start(1);
+    let (mut longest, mut before) = (0, 0);
+    for n in 0..30 {
+        if n == 10 {
+            longest = 0;
+            before = w.polls(1);
+        }
+        w.run(SECOND + Duration::from_millis(n * 7));
+        let begun = w.now;
+        w.write(true, 0, n, 1);
+        w.until("copied", |w| copied(w, 0, n + 1));
+        longest = longest.max(w.now - begun);
+    }
+    // The pause between lookups, and the replies to two lookups, the poll and the send.
+    assert!(longest <= 50 + 4 * 40, "{longest} ms from write to ack");
+    let polls = w.polls(1) - before;
+    assert!(polls <= 2 * 20, "{polls} polls for 20 messages");
 }

@@ -38,6 +38,18 @@ fn a_dead_letter_topic_that_a_mirror_writes_is_refused() {
 }
 
 #[test]
+fn a_longer_idle_interval_slows_discovery_unless_that_is_set() {
+    let discovery = |keys: &str| {
+        parse(&format!("{ALL}\n{keys}")).unwrap().mirrors[0].discovery_interval.as_secs()
+    };
+    let keys = ["", "idle_interval = '20ms'", "idle_interval = '10s'", "idle_interval = '1m'"];
+    assert_eq!(keys.map(discovery), [5, 5, 250, 300]);
+    assert_eq!(discovery("idle_interval = '10s'\ndiscovery_interval = '7s'"), 7);
+    refuses(&format!("{ALL}\nidle_interval = '19ms'"), "20 ms to 1 minute");
+    refuses(&format!("{ALL}\nidle_interval = '61s'"), "20 ms to 1 minute");
+}
+
+#[test]
 fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
     let config = parse(
         r#"include = [

@@ -107,6 +107,10 @@ impl Session {
         self.had_oversize_reply.get()
     }
 
+    pub fn set_idle_ping(&self, silence: Duration) {
+        self.conn.set_idle_ping(silence);
+    }
+
     pub fn round_trip(&self) -> Duration {
         self.conn.take_counters().round_trip
     }

@@ -1,0 +1,74 @@
+//! `idle_interval`, and the periods that follow from it.
+//!
+//! An idle mirror repeats several kinds of request. One key scales all of them, because the traffic
+//! would hardly fall if any kind kept its rate.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::reader::{Section, words};
+
+const KEY: &str = "idle_interval";
+const ALLOWED: RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::from_secs(60);
+
+/// How often a mirror makes each of its requests while it has nothing to copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IdlePace {
+    interval: Duration,
+}
+
+impl Default for IdlePace {
+    fn default() -> IdlePace {
+        IdlePace { interval: Duration::from_millis(200) }
+    }
+}
+
+impl IdlePace {
+    pub(super) fn read(section: &Section<'_>) -> IdlePace {
+        let interval = section.interval_or(KEY, IdlePace::default().interval);
+        if ALLOWED.contains(&interval) {
+            return IdlePace { interval };
+        }
+        let seen = humantime::format_duration(interval).to_string();
+        section.fail(KEY, words(seen, "20 ms to 1 minute", "set such a time or remove the key"));
+        IdlePace::default()
+    }
+
+    /// The time between two checks for new messages in a silent topic.
+    pub fn interval(self) -> Duration {
+        self.interval
+    }
+
+    /// The time between two lookups of a topic whose messages arrive every few seconds.
+    pub fn active_lookup(self) -> Duration {
+        self.interval / 4
+    }
+
+    /// The time between two lookups that measure the lag of a paused or stopped topic.
+    pub fn lag_lookup(self) -> Duration {
+        self.interval * 5
+    }
+
+    /// The time between two polls of an idle partition. Only a poll proves that the partition still
+    /// holds the message that was copied last.
+    pub fn poll(self) -> Duration {
+        (self.interval * 300).min(Duration::from_secs(600))
+    }
+
+    /// How long a 0.10 server is asked to wait for a message. By default it cuts a wait at 30 s,
+    /// and a wait that ends before the next ping is due makes that ping unnecessary.
+    pub fn wait(self) -> Duration {
+        (self.interval * 120).min(Duration::from_secs(24))
+    }
+
+    /// The silence after which a connection is pinged. Some address translators forget a
+    /// connection after four silent minutes.
+    pub fn ping(self) -> Duration {
+        (self.interval * 100).min(Duration::from_secs(120))
+    }
+
+    /// The default of `discovery_interval`.
+    pub(super) fn discovery(self) -> Duration {
+        (self.interval * 25).clamp(Duration::from_secs(5), Duration::from_secs(300))
+    }
+}
