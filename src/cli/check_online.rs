@@ -8,6 +8,7 @@
 
 mod access;
 mod alias;
+mod bbr;
 mod brief;
 mod database;
 mod files;
@@ -115,6 +116,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         findings.extend(upstream_findings(source, &survey));
         findings.extend(routed::findings(source, &survey, running));
     }
+    findings.extend(bbr::findings(plan, &survey));
     findings.extend(rights::findings(plan, &selected, &survey));
     findings.extend(alias::findings(&expanded(plan, &selected), &survey));
     brief::shorten(join_notes(findings))
