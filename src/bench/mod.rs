@@ -108,7 +108,9 @@ impl Benchmark {
         match self {
             Self::Capture { args, exactly_once: false } => capture::run(args),
             Self::Capture { args, .. } => finish(args.json, capture::compare_exactly_once(args)),
-            Self::Relay { args, options } => relay::run_with(args, options.with_omissions(matches)),
+            Self::Relay { args, options } => {
+                relay::run_with(args, &options.clone().with_omissions(matches))
+            }
             Self::Latency { args, brokers } => hop::run_with(args, *brokers),
             Self::Commit(args) => saves::run(args),
             Self::Idle { args, brokers } => relay::idle::run_with(args, *brokers),

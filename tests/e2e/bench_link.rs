@@ -49,13 +49,32 @@ fn a_message_takes_at_least_the_delay_of_a_lossy_link() {
 }
 
 #[test]
+fn a_limited_link_carries_the_lines_of_a_file_and_counts_its_bytes() {
+    if !has_link("a_limited_link_carries_the_lines_of_a_file") {
+        return;
+    }
+    let dir = scratch();
+    let file = dir.path().join("payloads.jsonl");
+    std::fs::write(&file, format!("{}\n{}\n", "a".repeat(100), "b".repeat(300))).expect("a file");
+    let report =
+        report(&scratch(), &format!("{SMALL} --link-rate 8Mbit --payloads {}", file.display()));
+    let machine = &report["machine"];
+    assert_eq!([&machine["size"], &machine["payloads"]["lines"]], [200, 2], "{machine:#}");
+    assert_eq!(machine["link"]["bits_per_second"], 8_000_000);
+    for side in [&report["ours"], &report["peer"]] {
+        assert!(number(&side["link_bytes_per_message"]) > 248.0, "{side:#}");
+        assert!(number(&side["neighbour_round_trip_ms"]) >= 10.0, "{side:#}");
+    }
+}
+
+#[test]
 fn named_servers_are_reached_across_a_link() {
     if !has_link("named_servers_are_reached_across_a_link") {
         return;
     }
     let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a port"));
     let [up, down] = servers.each_ref().map(Server::address);
-    let line = format!("{SMALL} --link-congestion reno --up {up} --down {down}");
+    let line = format!("{SMALL} --events --link-congestion reno --up {up} --down {down}");
     let machine = &report(&scratch(), &line)["machine"];
     assert_eq!([&machine["servers"], &machine["link"]["congestion_control"]], ["real", "reno"]);
 }

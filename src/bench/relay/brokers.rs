@@ -10,16 +10,17 @@ use clap::Args;
 
 use super::certificate::Certificate;
 use super::link::{Far, Forwarder, Link, Site};
+use super::payloads::Payloads;
 use crate::bench::client::{Client, Endpoint, send_request};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::config::access::TlsPlan;
-use crate::iggy_wire::{Reply, Request};
+use crate::iggy_wire::{Reply, Request, SendTo, build};
 use crate::loopback::{
     Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, ServerVersion, Times,
 };
 
-/// The memory limit for a topic of small records in this process.
+/// The memory limit for a topic in this process whose records are small or all different.
 const MOST_BYTES: u64 = 6 << 30;
 
 /// The layout of the upstream topic.
@@ -48,6 +49,8 @@ pub struct Upstream {
     shape: Shape,
     /// The number of topics of that shape. Only an in-process broker can have several.
     topics: u32,
+    /// `None` if every record is the same.
+    payloads: Option<Payloads>,
     /// Records of each partition.
     records: Vec<u64>,
     end: End,
@@ -152,6 +155,7 @@ impl Upstream {
             stream,
             shape,
             topics: 1,
+            payloads: None,
             records,
             end,
             round_trip,
@@ -174,6 +178,12 @@ impl Upstream {
                 broker.control().create_topic(&self.stream, &topic, self.shape.partitions);
             }
         }
+        self
+    }
+
+    /// Fills the topic with these messages instead of copies of one record.
+    pub(super) fn with_payloads(mut self, payloads: Option<Payloads>) -> Upstream {
+        self.payloads = payloads;
         self
     }
 
@@ -205,8 +215,9 @@ impl Upstream {
         let record = u64::from(self.shape.record);
         let wanted = messages.div_ceil(record);
         let stored = wanted.saturating_mul(self.shape.record_bytes());
-        if self.shape.record_bytes() < 32 << 10 && stored > MOST_BYTES && self.is_loopback() {
-            let why = format!("{stored} bytes of small records do not fit in memory");
+        let is_stored = self.shape.record_bytes() < 32 << 10 || self.payloads.is_some();
+        if is_stored && stored > MOST_BYTES && self.is_loopback() {
+            let why = format!("{stored} bytes of small or different records do not fit in memory");
             return Err(BenchError::Refused(why));
         }
         let width = u64::from(self.shape.partitions);
@@ -215,16 +226,34 @@ impl Upstream {
             let at = partition as usize;
             let total = wanted / width + u64::from(u64::from(partition) < wanted % width);
             let missing = total.saturating_sub(self.records[at]);
-            match &self.end {
-                End::Loopback(broker) => {
+            match (&self.end, &mut self.payloads) {
+                (End::Loopback(broker), None) => {
                     self.append(&broker.control(), partition, &payload, missing)?
                 }
-                End::Real { up, .. } => {
+                (End::Loopback(broker), Some(payloads)) => {
+                    for _ in 0..missing {
+                        let messages = payloads.next_record(self.shape.record, now());
+                        broker.control().append(
+                            &self.stream,
+                            Upstream::TOPIC,
+                            partition,
+                            &messages,
+                        )?;
+                    }
+                }
+                (End::Real { up, .. }, payloads) => {
                     let client = match &mut client {
                         Some(client) => client,
                         None => client.insert(Client::connect(up).map_err(server(up))?),
                     };
-                    self.send(client, partition, &payload, missing).map_err(server(up))?;
+                    let sent = match payloads {
+                        Some(payloads) => (0..missing).try_for_each(|_| {
+                            let messages = payloads.next_record(self.shape.record, now());
+                            send_record(client, &self.stream, partition, &messages)
+                        }),
+                        None => self.send(client, partition, &payload, missing),
+                    };
+                    sent.map_err(server(up))?;
                 }
             }
             self.records[at] += missing;
@@ -450,6 +479,24 @@ fn create(at: &Endpoint, stream: &str, topic: &str, partitions: u32) -> io::Resu
     let (stream, topic) = (stream.into(), topic.into());
     client.expect(&Request::CreateTopic { stream, topic, partitions, options: Vec::new() })?;
     Ok(client)
+}
+
+/// Sends messages as one record to the upstream topic of a real server.
+fn send_record(
+    client: &mut Client,
+    stream: &str,
+    partition: u32,
+    messages: &[Message],
+) -> io::Result<()> {
+    let views = messages.iter().map(|message| build::Message {
+        id: message.id,
+        origin_timestamp: message.origin_timestamp,
+        payload: &message.payload,
+        user_headers: &[],
+    });
+    let record = build::build_record(&views.collect::<Vec<_>>()).map_err(io::Error::other)?;
+    let (stream, topic, to) = (stream.into(), Upstream::TOPIC.into(), SendTo::Partition(partition));
+    client.expect(&Request::Send { stream, topic, to, record }).map(drop)
 }
 
 /// The name of topic `number`. The first topic has no suffix.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::RUNS_WORTH;
+use super::link::LinkUse;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::pace::Latencies;
 use crate::cli::report;
@@ -24,6 +25,8 @@ pub struct Run {
     pub cpu: Duration,
     /// The peak memory of the process, in bytes.
     pub peak_memory: u64,
+    /// `None` without a link.
+    pub(super) link: Option<LinkUse>,
 }
 
 impl Run {
@@ -37,15 +40,30 @@ impl Run {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }
 
+    fn link_bytes_per_message(&self) -> Option<f64> {
+        self.link.map(|link| link.bytes as f64 / self.messages.max(1) as f64)
+    }
+
+    fn neighbour_millis(&self) -> Option<f64> {
+        self.link?.neighbour_millis
+    }
+
     /// A progress line.
     pub fn line(&self, who: &str, size: u32) -> String {
-        format!(
+        let mut line = format!(
             "{who}: {:.0} messages/s, {:.0} MB/s, CPU s per million {:.3}, {} messages a send",
             self.rate(),
             self.rate() * f64::from(size) / 1e6,
             self.cpu_per_million(),
             self.messages.checked_div(self.sends).unwrap_or(0),
-        )
+        );
+        if let Some(bytes) = self.link_bytes_per_message() {
+            line += &format!(", {bytes:.0} bytes on the link for each");
+        }
+        if let Some(millis) = self.neighbour_millis() {
+            line += &format!(", neighbour's round trip {millis:.0} ms");
+        }
+        line
     }
 }
 
@@ -101,6 +119,14 @@ impl Figures {
         self.runs(column).cpu_per_gb(self.size)
     }
 
+    pub fn link_bytes_per_message(&self, column: Column) -> Option<Spread> {
+        self.runs(column).of_link(Run::link_bytes_per_message)
+    }
+
+    pub fn neighbour_millis(&self, column: Column) -> Option<Spread> {
+        self.runs(column).of_link(Run::neighbour_millis)
+    }
+
     /// All figures of one side.
     pub fn side_json(&self, column: Column) -> Value {
         self.runs(column).json(self.size)
@@ -136,7 +162,12 @@ impl Figures {
             let side = |runs: &Runs| or_dash(runs.latency(percent));
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
-        let lines = [
+        let of_link = |what: &str, of: fn(&Run) -> Option<f64>| {
+            self.ours
+                .of_link(of)
+                .map(|_| line(what, 1, &|runs| runs.of_link(of).unwrap_or_default()))
+        };
+        let mut lines = vec![
             line("messages a second", 0, &Runs::rate),
             line("MB a second", 1, &|runs| runs.megabytes_per_second(self.size)),
             line("CPU s per GB", 3, &|runs| runs.cpu_per_gb(self.size)),
@@ -146,6 +177,8 @@ impl Figures {
             latency(50.0),
             latency(99.0),
         ];
+        lines.extend(of_link("bytes on the link per message", Run::link_bytes_per_message));
+        lines.extend(of_link("neighbour's round trip, ms", Run::neighbour_millis));
         let mut text = report::table(&heads, &lines);
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
@@ -163,6 +196,11 @@ pub fn few(runs: usize) -> Option<String> {
 impl Runs {
     fn spread(&self, of: impl Fn(&Run) -> f64) -> Spread {
         Spread::of(self.runs.iter().map(of))
+    }
+
+    /// `None` if the runs do not have this figure.
+    fn of_link(&self, of: fn(&Run) -> Option<f64>) -> Option<Spread> {
+        self.runs.iter().map(of).collect::<Option<Vec<f64>>>().map(Spread::of)
     }
 
     fn rate(&self) -> Spread {
@@ -204,6 +242,12 @@ impl Runs {
         self.megabytes_per_second(size).add_to(&mut side, "megabytes_per_second");
         self.cpu_per_gb(size).add_to(&mut side, "cpu_seconds_per_gb");
         self.cpu_per_million().add_to(&mut side, "cpu_seconds_per_million");
+        if let Some(bytes) = self.of_link(Run::link_bytes_per_message) {
+            bytes.add_to(&mut side, "link_bytes_per_message");
+        }
+        if let Some(millis) = self.of_link(Run::neighbour_millis) {
+            millis.add_to(&mut side, "neighbour_round_trip_ms");
+        }
         side
     }
 }
@@ -220,6 +264,7 @@ mod tests {
             sends: 1_000,
             cpu: Duration::from_millis(cpu),
             peak_memory: 32 << 20,
+            link: None,
         }
     }
 

@@ -15,6 +15,7 @@ mod figures;
 pub mod idle;
 mod link;
 mod matrix;
+mod payloads;
 mod side;
 pub mod strain;
 
@@ -30,7 +31,8 @@ pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
 use self::figures::{Column, Figures, Run};
-use self::link::{Link, LinkOptions};
+use self::link::{Link, LinkOptions, Meter, Path};
+use self::payloads::{PayloadOptions, Payloads};
 pub(crate) use self::side::Overrides;
 pub use self::side::{Side, Who};
 use super::client::Endpoint;
@@ -51,6 +53,12 @@ const SLOWEST: u64 = 5_000;
 /// Default size of a run: this many bytes or messages, whichever is less.
 const USUAL_BYTES: u64 = 2_000_000_000;
 const USUAL_MESSAGES: u64 = 4_000_000;
+/// The same bytes if every message is different, so that all of them are kept in memory.
+const USUAL_DIFFERENT_BYTES: u64 = 500_000_000;
+/// On a link with a rate, a run by default has what the link carries in this many seconds.
+const USUAL_LINK_SECONDS: f64 = 20.0;
+/// A run may take this many times as long as its link needs.
+const LINK_PATIENCE: f64 = 5.0;
 /// With `--duration` the upstream topic is kept this many bytes ahead.
 const AHEAD_BYTES: u64 = 512 << 20;
 /// Messages per second during the latency run.
@@ -65,6 +73,8 @@ How the figures are measured:
   cpu_seconds_per_gb       user and system time of the process from start to end, all threads and
                            the kernel's workers among them, per 10^9 payload bytes acked
   cpu_seconds_per_million  the same per million messages
+  link_bytes_per_message   the bytes of all IP packets on a link, in both directions, per message
+  neighbour_round_trip_ms  the median round trip of another user of a link with --link-rate
   p50_us, p99_us           from the moment a message was due at its producer until the destination
                            had acked it, at 10,000 messages a second (--latency)
 All figures are medians of the runs, and the two sides alternate. The peer copy performs a mirror's
@@ -91,7 +101,8 @@ pub struct RelayArgs {
     #[arg(long, value_name = "SECONDS", conflicts_with = "messages",
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
-    /// Messages per run; the default is 2 GB or 4 million messages, whichever is less
+    /// Messages per run; the default is 2 GB or 4 million messages, whichever is less, 500 MB of
+    /// different payloads, or what a link with a rate carries in 20 s
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
     /// Whether tidegate verifies the checksum of every message
@@ -129,7 +140,7 @@ pub struct RelayArgs {
 }
 
 /// The arguments of `tidegate bench relay` that the released [`RelayArgs`] cannot hold.
-#[derive(Clone, Copy, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct RelayOptions {
     #[command(flatten)]
     pub brokers: Brokers,
@@ -141,16 +152,19 @@ pub(crate) struct RelayOptions {
     pub tls: bool,
     #[command(flatten)]
     pub link: LinkOptions,
+    #[command(flatten)]
+    pub payloads: PayloadOptions,
     /// Compare default settings with both peers at each size and distance that has a target, and
     /// print a Markdown table with missed targets in bold, which do not change the exit code.
     /// Progress goes to standard error, and --json has the figures under `rows` and the table under
     /// `table`. It takes minutes; --runs and --messages (1,000,000) set the length. --up and --down
-    /// add the rows of real servers, --link-congestion applies, and other flags are refused
+    /// add the rows of real servers, --link-congestion and --payloads apply, and other flags are
+    /// refused
     #[arg(long, value_name = "ROWS", value_enum, ignore_case = true, num_args = 0..=1,
           default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
-        "link_round_trip", "link_loss", "link_far",
+        "link_round_trip", "link_loss", "link_far", "link_rate",
     ])]
     pub matrix: Option<matrix::Rows>,
     /// The command line has no `--shards`.
@@ -182,7 +196,7 @@ impl RelayOptions {
 
     /// The keys that the command line sets. Several partitions always get a stated number of
     /// shards, so that the peer has as many threads.
-    fn overrides(self, setting: &Setting) -> Overrides {
+    fn overrides(&self, setting: &Setting) -> Overrides {
         let shards = (!self.omits_shards || setting.shape.partitions > 1).then_some(setting.shards);
         let sizes =
             if self.omits_batch_bytes { Overrides::default() } else { Overrides::all(setting) };
@@ -190,7 +204,7 @@ impl RelayOptions {
     }
 
     /// The other side, or why these arguments do not go together.
-    fn peer(self, args: &RelayArgs) -> Result<Option<Copier>, String> {
+    fn peer(&self, args: &RelayArgs) -> Result<Option<Copier>, String> {
         let peer = |who, brokers| Ok(Some(Copier { who, column: Column::Peer, brokers }));
         let version = self.brokers.server_version;
         let is_newer = version != ServerVersion::V0_9;
@@ -288,17 +302,26 @@ impl Setting {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &RelayArgs) -> Exit {
-    run_with(args, RelayOptions::default())
+    run_with(args, &RelayOptions::default())
 }
 
-pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
+pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
+    let payloads = match options.payloads.load(args.record) {
+        Ok(payloads) => payloads,
+        Err(why) => return report::fail(args.json, Exit::Usage, &why),
+    };
     if let Some(rows) = options.matrix {
-        return finish(args.json, matrix::perform(args, rows, options.link.link_congestion));
+        let events = payloads.unwrap_or_else(Payloads::events);
+        return finish(
+            args.json,
+            matrix::perform(args, rows, options.link.link_congestion, &events),
+        );
     }
     match options.peer(args) {
         Ok(peer) => {
             let ours = Copier { who: Who::Ours, column: Column::Ours, brokers: options.brokers };
-            finish(args.json, perform(args, options, ours, peer))
+            let bench = Bench::prepare(args, options, payloads);
+            finish(args.json, bench.and_then(|bench| perform(args, &bench, ours, peer)))
         }
         Err(why) => report::fail(args.json, Exit::Usage, &why),
     }
@@ -306,15 +329,15 @@ pub(crate) fn run_with(args: &RelayArgs, options: RelayOptions) -> Exit {
 
 fn perform(
     args: &RelayArgs,
-    options: RelayOptions,
+    bench: &Bench,
     ours: Copier,
     peer: Option<Copier>,
 ) -> Result<String, BenchError> {
-    let bench = Bench::prepare(args, options)?;
-    let machine = machine(args, &bench, ours, peer);
+    let size = bench.setting.shape.size;
+    let machine = machine(args, bench, ours, peer);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
     let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
-    let mut figures = Figures::new(args.size, peer.map(Copier::name));
+    let mut figures = Figures::new(size, peer.map(Copier::name));
     let mut upstream = bench.upstream(ours.brokers)?;
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
@@ -322,13 +345,15 @@ fn perform(
         for side in &sides {
             let other = other.as_mut().filter(|other| other.brokers == side.brokers);
             let run = bench.measure(side.who, other.unwrap_or(&mut upstream))?;
-            progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), args.size)));
+            progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), size)));
             figures.add(side.column, run);
         }
         // The sides take turns at going first.
         sides.reverse();
     }
-    if args.latency > 0 && upstream.is_loopback() {
+    // The fixed rate of the latency run may be more than a limited link carries.
+    let is_limited = bench.link.as_ref().is_some_and(|link| link.path.bits_per_second.is_some());
+    if args.latency > 0 && upstream.is_loopback() && !is_limited {
         drop((upstream, other));
         progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
         for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != Who::Copy)) {
@@ -346,6 +371,13 @@ fn wait_limit(messages: u64) -> Duration {
     Duration::from_secs(WAIT + messages / SLOWEST)
 }
 
+/// The time that a wait gets in addition, because the messages cross a link with a rate.
+fn link_allowance(path: Option<Path>, messages: u64, size: u32) -> Duration {
+    let bytes = messages as f64 * f64::from(size + payloads::MESSAGE_HEADER);
+    let seconds = path.and_then(Path::payload_rate).map_or(0.0, |rate| bytes / rate);
+    Duration::from_secs((seconds * LINK_PATIENCE).min(u32::MAX.into()) as u64)
+}
+
 /// The settings shared by all runs.
 struct Bench {
     setting: Setting,
@@ -353,6 +385,8 @@ struct Bench {
     real: Option<(Endpoint, Endpoint)>,
     round_trip: Duration,
     link: Option<Arc<Link>>,
+    /// `None` if every record is the same.
+    payloads: Option<Payloads>,
     tls: bool,
     messages: u64,
     duration: Option<Duration>,
@@ -362,16 +396,32 @@ struct Bench {
 }
 
 impl Bench {
-    fn prepare(args: &RelayArgs, options: RelayOptions) -> Result<Bench, BenchError> {
+    fn prepare(
+        args: &RelayArgs,
+        options: &RelayOptions,
+        payloads: Option<Payloads>,
+    ) -> Result<Bench, BenchError> {
         let tls = options.tls;
         let open = |path| Link::open(path, options.link.link_congestion).map(Arc::new);
-        let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
-        let usual = (USUAL_BYTES / u64::from(args.size.max(1))).min(USUAL_MESSAGES);
+        let size = payloads.as_ref().map_or(args.size, |payloads| payloads.mean_size);
+        let shape = Shape { size, record: args.record, partitions: args.partitions };
+        let stored_size = (shape.record_bytes() / u64::from(args.record)).max(1);
+        let usual_bytes = if payloads.is_some() { USUAL_DIFFERENT_BYTES } else { USUAL_BYTES };
+        let usual = (usual_bytes / u64::from(size.max(1))).min(USUAL_MESSAGES);
+        let path = options.link.path();
+        let carried =
+            |rate: f64| ((rate * USUAL_LINK_SECONDS) as u64 / stored_size).clamp(1, usual);
         let messages = match args.duration {
-            Some(_) => AHEAD_BYTES / (shape.record_bytes() / u64::from(args.record)).max(1),
-            None => args.messages.unwrap_or(usual),
+            Some(_) => AHEAD_BYTES / stored_size,
+            None => {
+                args.messages.or(path.and_then(Path::payload_rate).map(carried)).unwrap_or(usual)
+            }
         };
-        let limit = wait_limit(messages) + Duration::from_secs(args.duration.unwrap_or(0));
+        let limit = wait_limit(messages)
+            + match args.duration {
+                Some(seconds) => Duration::from_secs(seconds),
+                None => link_allowance(path, messages.max(args.record.into()), size),
+            };
         let real = |server: &Option<Endpoint>| {
             let server = server.clone()?;
             Some(Endpoint { tls: server.tls.or(tls.then(Default::default)), ..server })
@@ -389,7 +439,8 @@ impl Bench {
             real: real(&args.up).zip(real(&args.down)),
             tls,
             round_trip: Duration::from_millis(args.round_trip),
-            link: options.link.path().map(open).transpose()?,
+            link: path.map(open).transpose()?,
+            payloads,
             messages,
             cut_off: None,
             duration: args.duration.map(Duration::from_secs),
@@ -398,7 +449,7 @@ impl Bench {
     }
 
     fn upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
-        let mut upstream = self.empty_upstream(brokers)?;
+        let mut upstream = self.empty_upstream(brokers)?.with_payloads(self.payloads.clone());
         upstream.fill(self.messages)?;
         Ok(upstream)
     }
@@ -423,6 +474,8 @@ impl Bench {
     ) -> Result<Run, BenchError> {
         let mut destination = upstream.destination()?;
         let sizes = (&self.setting, self.overrides);
+        let meter = self.link.as_deref().map(Meter::start).transpose();
+        let meter = meter.map_err(BenchError::machine("the link's neighbour"))?;
         let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
         let begun = Instant::now();
         let expected = upstream.messages();
@@ -453,6 +506,7 @@ impl Bench {
         })?;
         let peak_memory = side.peak_memory();
         let ended = side.stop()?;
+        let link = meter.map(Meter::finish);
         let acked = destination.acked()?;
         if self.duration.is_none() && last.0 >= expected {
             let what = format!("messages copied by {}", who.name());
@@ -470,6 +524,7 @@ impl Bench {
             sends: acked.sends,
             cpu: ended.cpu,
             peak_memory,
+            link,
         })
     }
 
@@ -486,7 +541,8 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
     let version = |side: Copier| side.brokers.server_version.to_string();
     let default_buffers = SHARD_BUFFERS * u64::from(args.shards);
     super::machine(json!({
-        "size": args.size,
+        "size": bench.setting.shape.size,
+        "payloads": bench.payloads.as_ref().map(Payloads::json),
         "record": args.record,
         "partitions": args.partitions,
         "shards": args.shards,
@@ -548,7 +604,7 @@ mod tests {
         parse("--matrix --runs 1 --messages 10 --json --up h:1 --down h:2").unwrap();
         let flags = "size 100,record 1,partitions 2,shards 1,duration 1,verify on,round-trip 1,tls,\
             max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9,\
-            link-round-trip 1,link-loss 1,link-far down";
+            link-round-trip 1,link-loss 1,link-far down,link-rate 1,events";
         for flag in flags.split(',') {
             let error = parse(&format!("--matrix --{flag}")).unwrap_err();
             assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flag}");
@@ -559,7 +615,7 @@ mod tests {
     fn the_flags_of_a_link_need_a_link() {
         parse("--matrix distant --link-congestion bbr").unwrap();
         parse("--link-round-trip 80ms --link-loss 0.01% --link-far down --up h --down h").unwrap();
-        let alone = "link-loss 1,link-far down,link-congestion bbr";
+        let alone = "link-rate 1,link-loss 1,link-far down,link-congestion bbr";
         let beside = "round-trip 1,link-loss NaN,link-loss 11,link-loss=-1";
         for (link, flags) in
             [("", alone), ("--round-trip 1", alone), ("--link-round-trip 1", beside)]

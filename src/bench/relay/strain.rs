@@ -141,6 +141,7 @@ fn turns(
             duration: None,
             cut_off: None,
             link: None,
+            payloads: None,
             waiter: waiter.clone(),
         };
         bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))

@@ -113,6 +113,7 @@ fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchE
         duration: None,
         cut_off: None,
         link: None,
+        payloads: None,
         waiter: waiter.clone(),
     };
     let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);

@@ -1,20 +1,26 @@
 //! The delay line: a thread that passes packets between two TUN devices. It needs no `netem`, which
 //! many kernels of virtual machines lack.
+//!
+//! A line with a rate sends one packet after the other in each direction. Like a router, it queues
+//! the packets that come faster, and drops those that find the queue full.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::loss::{VNET_HEADER, surviving};
+use super::Path;
+use super::loss::{VNET_HEADER, surviving, wire_bytes};
 use crate::cli::report::complain;
 use crate::shard::driver::netns::wait_readable;
 
-/// The bytes in flight beyond which packets are dropped: 3 GB/s in one direction at 160 ms.
+/// The bytes in flight in one direction beyond which packets are dropped: 3 GB/s at 160 ms.
 const CAPACITY: usize = 256 << 20;
+/// The queue holds one round trip of packets, as routers commonly do, and at least this much.
+const SHORTEST_QUEUE: Duration = Duration::from_millis(20);
 /// The packets that are read from a device before the due ones are delivered.
 const BURST: usize = 16;
 /// The longest time until the thread notices that it should end.
@@ -22,66 +28,134 @@ const IDLE: Duration = Duration::from_millis(50);
 
 /// The running thread.
 pub(super) struct Line {
-    is_ending: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct Packet {
-    due: Instant,
-    /// The index of the device that receives it.
-    to: usize,
-    bytes: Vec<u8>,
+#[derive(Default)]
+struct Shared {
+    is_ending: AtomicBool,
+    carried_bytes: AtomicU64,
+}
+
+/// The packets on their way in one direction.
+struct Lane {
+    path: Path,
+    /// Each with the time of its arrival, which rises.
+    packets: VecDeque<(Instant, Vec<u8>)>,
+    held_bytes: usize,
+    /// When the last packet of the queue will have been sent.
+    busy_until: Instant,
 }
 
 impl Line {
-    /// Each packet takes `delay`, and each TCP segment is lost with the probability `loss`.
-    pub fn start(devices: [File; 2], delay: Duration, loss: f64) -> io::Result<Line> {
-        let is_ending = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&is_ending);
+    pub fn start(devices: [File; 2], path: Path) -> io::Result<Line> {
+        let shared = Arc::new(Shared::default());
+        let of_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("link".to_owned()).spawn(move || {
-            if let Err(error) = carry(&devices, delay, loss, &flag) {
+            if let Err(error) = carry(&devices, path, &of_thread) {
                 complain(&format!("the link has failed: {error}"));
             }
         })?;
-        Ok(Line { is_ending, thread: Some(thread) })
+        Ok(Line { shared, thread: Some(thread) })
+    }
+
+    /// The bytes of all IP packets that were not dropped so far, in both directions.
+    pub fn carried_bytes(&self) -> u64 {
+        self.shared.carried_bytes.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Line {
     fn drop(&mut self) {
-        self.is_ending.store(true, Ordering::Relaxed);
+        self.shared.is_ending.store(true, Ordering::Relaxed);
         // A panic of that thread has already been printed.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-fn carry(devices: &[File; 2], delay: Duration, loss: f64, end: &AtomicBool) -> io::Result<()> {
-    let (mut queue, mut queued) = (VecDeque::<Packet>::new(), 0);
-    let (mut buffer, mut random) = (vec![0; VNET_HEADER + (64 << 10)], fastrand::Rng::new());
-    while !end.load(Ordering::Relaxed) {
-        let now = Instant::now();
-        while let Some(packet) = queue.pop_front_if(|packet| packet.due <= now) {
-            queued -= packet.bytes.len();
-            (&devices[packet.to]).write_all(&packet.bytes)?;
+impl Lane {
+    fn new(path: Path, now: Instant) -> Lane {
+        Lane { path, packets: VecDeque::new(), held_bytes: 0, busy_until: now }
+    }
+
+    /// Returns the bytes that the packet takes on the wire, or 0 if it is dropped.
+    fn push(&mut self, now: Instant, packet: Vec<u8>) -> u64 {
+        let round_trip = Duration::from_millis(self.path.round_trip_millis);
+        let is_queue_full = self.busy_until > now + round_trip.max(SHORTEST_QUEUE);
+        if is_queue_full || self.held_bytes + packet.len() > CAPACITY {
+            return 0;
         }
-        let until_due = |packet: &Packet| packet.due.saturating_duration_since(Instant::now());
-        wait_readable(devices, queue.front().map_or(IDLE, until_due))?;
-        for (from, mut device) in devices.iter().enumerate() {
+        let bytes = wire_bytes(&packet) as u64;
+        let sending = self.path.bits_per_second.map_or(0, |rate| bytes * 8_000_000_000 / rate);
+        self.busy_until = self.busy_until.max(now) + Duration::from_nanos(sending);
+        self.held_bytes += packet.len();
+        self.packets.push_back((self.busy_until + round_trip / 2, packet));
+        bytes
+    }
+
+    fn pop_arrived(&mut self, now: Instant) -> Option<Vec<u8>> {
+        let (_, packet) = self.packets.pop_front_if(|(arrival, _)| *arrival <= now)?;
+        self.held_bytes -= packet.len();
+        Some(packet)
+    }
+
+    fn next_arrival(&self) -> Option<Instant> {
+        self.packets.front().map(|(arrival, _)| *arrival)
+    }
+}
+
+/// Each lane carries what the device of the same index has sent.
+fn carry(devices: &[File; 2], path: Path, shared: &Shared) -> io::Result<()> {
+    let mut lanes = [(); 2].map(|()| Lane::new(path, Instant::now()));
+    let (mut buffer, mut random) = (vec![0; VNET_HEADER + (64 << 10)], fastrand::Rng::new());
+    while !shared.is_ending.load(Ordering::Relaxed) {
+        let now = Instant::now();
+        for (lane, mut receiver) in lanes.iter_mut().zip(devices.iter().rev()) {
+            while let Some(packet) = lane.pop_arrived(now) {
+                receiver.write_all(&packet)?;
+            }
+        }
+        let next = lanes.iter().filter_map(Lane::next_arrival).min();
+        let pause = next.map_or(IDLE, |at| at.saturating_duration_since(Instant::now()).min(IDLE));
+        wait_readable(devices, pause)?;
+        for (lane, mut sender) in lanes.iter_mut().zip(devices) {
             for _ in 0..BURST {
-                let length = match device.read(&mut buffer) {
+                let length = match sender.read(&mut buffer) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     other => other?,
                 };
-                if queued + length > CAPACITY {
-                    continue;
-                }
-                let due = Instant::now() + delay;
-                for bytes in surviving(&buffer[..length], || random.f64() < loss) {
-                    queued += bytes.len();
-                    queue.push_back(Packet { due, to: 1 - from, bytes });
+                let now = Instant::now();
+                let is_lost = || random.f64() * 100.0 < path.loss_percent;
+                for packet in surviving(&buffer[..length], is_lost) {
+                    shared.carried_bytes.fetch_add(lane.push(now, packet), Ordering::Relaxed);
                 }
             }
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Far;
+    use super::*;
+
+    /// Offers 100 packets of 1,000 bytes at once to a line with a round trip of 80 ms. Returns the
+    /// milliseconds after which each one arrives.
+    fn arrivals(bits_per_second: Option<u64>) -> Vec<u128> {
+        let path = Path { round_trip_millis: 80, loss_percent: 0.0, far: Far::Up, bits_per_second };
+        let now = Instant::now();
+        let mut lane = Lane::new(path, now);
+        let carried: u64 = (0..100).map(|_| lane.push(now, vec![0; VNET_HEADER + 1_000])).sum();
+        assert_eq!(carried, 1_000 * lane.packets.len() as u64);
+        assert_eq!(lane.pop_arrived(now + Duration::from_millis(39)), None);
+        lane.packets.iter().map(|(arrival, _)| (*arrival - now).as_millis()).collect()
+    }
+
+    #[test]
+    fn a_rate_spaces_the_packets_and_drops_what_exceeds_a_queue_of_one_round_trip() {
+        assert_eq!(arrivals(None), [40; 100]);
+        assert_eq!(arrivals(Some(400_000)), [60, 80, 100, 120, 140]);
+    }
 }

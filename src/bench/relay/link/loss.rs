@@ -10,14 +10,39 @@ const GSO_TCPV4: u8 = 1;
 /// The TCP flags that belong to the last segment: FIN and PSH.
 const LAST_FLAGS: u8 = 0x09;
 
+/// The layout of a packet that stands for several TCP segments.
+struct Segments {
+    /// The payload bytes of each segment but the last.
+    segment: usize,
+    /// Where the TCP header and the payload begin.
+    tcp: usize,
+    payload: usize,
+}
+
+impl Segments {
+    fn of(packet: &[u8]) -> Option<Segments> {
+        (packet[1] == GSO_TCPV4).then(|| {
+            let segment = usize::from(u16::from_ne_bytes([packet[4], packet[5]]));
+            let tcp = VNET_HEADER + usize::from(packet[VNET_HEADER] & 0x0f) * 4;
+            Segments { segment, tcp, payload: tcp + usize::from(packet[tcp + 12] >> 4) * 4 }
+        })
+    }
+}
+
+/// The bytes that a packet takes on a real link, where each segment has its own IP and TCP header.
+pub(super) fn wire_bytes(packet: &[u8]) -> usize {
+    let Some(Segments { segment, payload, .. }) = Segments::of(packet) else {
+        return packet.len() - VNET_HEADER;
+    };
+    let data = packet.len() - payload;
+    data + data.div_ceil(segment) * (payload - VNET_HEADER)
+}
+
 /// The packets that remain of `packet`. `is_lost` decides about each segment in turn.
 pub(super) fn surviving(packet: &[u8], mut is_lost: impl FnMut() -> bool) -> Vec<Vec<u8>> {
-    if packet[1] != GSO_TCPV4 {
+    let Some(Segments { segment, tcp, payload }) = Segments::of(packet) else {
         return if is_lost() { Vec::new() } else { vec![packet.to_vec()] };
-    }
-    let segment = usize::from(u16::from_ne_bytes([packet[4], packet[5]]));
-    let tcp = VNET_HEADER + usize::from(packet[VNET_HEADER] & 0x0f) * 4;
-    let payload = tcp + usize::from(packet[tcp + 12] >> 4) * 4;
+    };
     let lost = (payload..packet.len()).step_by(segment).filter(|_| is_lost());
     let (mut parts, mut start) = (Vec::new(), payload);
     for end in lost.chain([packet.len()]) {
@@ -81,6 +106,7 @@ mod tests {
         assert_eq!(without(&[1]), [packet(u32::MAX, 0x10, b"aa"), packet(3, 0x19, b"ccd")]);
         assert_eq!(without(&[0, 3]), [packet(1, 0x10, b"bbcc")]);
         assert!(without(&[0, 1, 2, 3]).is_empty());
+        assert_eq!(wire_bytes(&whole), 7 + 4 * 40);
         let single = [0; VNET_HEADER + 40];
         assert_eq!([true, false].map(|is_lost| surviving(&single, || is_lost).len()), [0, 1]);
     }

@@ -1,5 +1,5 @@
-//! The link of `bench relay`: two network namespaces, between which real packets are delayed and
-//! lost. Neither has a route to anywhere else.
+//! The link of `bench relay`: two network namespaces, between which real packets are delayed,
+//! queued and lost. Neither has a route to anywhere else.
 //!
 //! ```text
 //! near site: the copier, a near server ── TUN ── line ── TUN ── far site: a far server
@@ -9,6 +9,7 @@
 mod forwarder;
 mod line;
 mod loss;
+mod meter;
 
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +23,7 @@ use socket2::SockRef;
 
 pub(super) use self::forwarder::Forwarder;
 use self::line::Line;
+pub(super) use self::meter::{LinkUse, Meter};
 use crate::bench::error::BenchError;
 use crate::bench::figures::rounded;
 use crate::bench::{flags, name_of};
@@ -30,6 +32,8 @@ use crate::shard::driver::netns::{Namespace, create_tun};
 /// The addresses of the two ends, from the range that RFC 2544 reserves for benchmarks.
 const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+/// The share of a full packet that is not IP and TCP headers.
+const PAYLOAD_SHARE: f64 = 1_448.0 / 1_500.0;
 const DEVICE: &str = "link0";
 /// The round trip is measured as the shortest of this many handshakes.
 const HANDSHAKES: usize = 3;
@@ -47,6 +51,11 @@ pub(crate) struct LinkOptions {
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0, requires = "link_round_trip",
           conflicts_with = "round_trip", value_parser = percent)]
     pub link_loss: f64,
+    /// Limit each direction of the link to this rate, behind a queue of one round trip: a number
+    /// of Mbit/s, or with its unit, from 64kbit to 100Gbit
+    #[arg(long, value_name = "RATE", requires = "link_round_trip", conflicts_with = "round_trip",
+          value_parser = bit_rate)]
+    pub link_rate: Option<u64>,
     /// The server behind the link
     #[arg(
         long,
@@ -95,6 +104,8 @@ pub(super) struct Path {
     pub round_trip_millis: u64,
     pub loss_percent: f64,
     pub far: Far,
+    /// The limit of each direction, if it has one.
+    pub bits_per_second: Option<u64>,
 }
 
 /// The place of a server or of the copier.
@@ -112,13 +123,24 @@ pub(super) struct Link {
     far: Site,
     /// The path, and what the kernel runs it with, for reports.
     pub conditions: Value,
-    _line: Line,
+    line: Line,
 }
 
 impl LinkOptions {
     pub(super) fn path(self) -> Option<Path> {
-        let (loss_percent, far) = (self.link_loss, self.link_far);
-        Some(Path { round_trip_millis: self.link_round_trip?, loss_percent, far })
+        Some(Path {
+            round_trip_millis: self.link_round_trip?,
+            loss_percent: self.link_loss,
+            far: self.link_far,
+            bits_per_second: self.link_rate,
+        })
+    }
+}
+
+impl Path {
+    /// The most bytes of TCP payload that a link with a rate carries in a second.
+    pub fn payload_rate(self) -> Option<f64> {
+        self.bits_per_second.map(|bits| bits as f64 / 8.0 * PAYLOAD_SHARE)
     }
 }
 
@@ -132,15 +154,15 @@ impl Link {
         let congestion = name_of(congestion).unwrap_or_default();
         let (near, near_device) = create_end(NEAR, FAR, &congestion)?;
         let (far, far_device) = create_end(FAR, NEAR, &congestion)?;
-        let delay = Duration::from_millis(path.round_trip_millis) / 2;
-        let line = Line::start([near_device, far_device], delay, path.loss_percent / 100.0)?;
+        let line = Line::start([near_device, far_device], path)?;
         let listener = far.run(|| TcpListener::bind((FAR, 0)))?;
         let mut conditions = near.run(|| probe(&listener))?;
         conditions["round_trip_ms"] = path.round_trip_millis.into();
         conditions["loss_percent"] = path.loss_percent.into();
+        conditions["bits_per_second"] = path.bits_per_second.into();
         conditions["far"] = name_of(path.far).into();
         let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
-        Ok(Link { path, near, far: Site { namespace: far, address: FAR }, conditions, _line: line })
+        Ok(Link { path, near, far: Site { namespace: far, address: FAR }, conditions, line })
     }
 
     /// The site of that server.
@@ -218,4 +240,30 @@ fn advised(what: &'static str, advice: &'static str) -> impl Fn(io::Error) -> io
 fn percent(text: &str) -> Result<f64, &'static str> {
     let number = text.trim_end_matches(['%', ' ']).parse().ok();
     number.filter(|it| (0.0..=10.0).contains(it)).ok_or("expected 0 to 10 percent, such as 0.01")
+}
+
+/// Bits per second, from a text such as `100`, `2.5Mbit` or `256 kbit/s`.
+fn bit_rate(text: &str) -> Result<u64, &'static str> {
+    let text = text.to_ascii_lowercase();
+    let text = text.strip_suffix("/s").unwrap_or(&text);
+    let units = [("kbit", 1e3), ("mbit", 1e6), ("gbit", 1e9), ("", 1e6)];
+    let bits = units.into_iter().find_map(|(unit, factor)| {
+        Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * factor)
+    });
+    let bits = bits.filter(|bits| (64e3..=100e9).contains(bits));
+    bits.map(|bits| bits.round() as u64).ok_or("expected 64kbit to 100Gbit, such as 100Mbit")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_in_bits_and_within_its_range() {
+        let rates = ["100", "2.5Mbit", "256 kbit/s", "1GBIT"].map(|text| bit_rate(text).unwrap());
+        assert_eq!(rates, [100_000_000, 2_500_000, 256_000, 1_000_000_000]);
+        for text in ["", "0", "-1", "NaN", "inf", "63kbit", "101Gbit", "100MB", "Mbit"] {
+            assert!(bit_rate(text).is_err(), "{text}");
+        }
+    }
 }

@@ -16,8 +16,11 @@ use self::report::Measured;
 use self::rows::{MESSAGES, Network, ROWS, Row, RowPeer};
 use super::figures::{Column, Figures};
 use super::link::{Congestion, Link};
+use super::payloads::Payloads;
 use super::side::sdk_program;
-use super::{Bench, Brokers, Overrides, RelayArgs, Setting, Shape, Who, few, wait_limit};
+use super::{
+    Bench, Brokers, Overrides, RelayArgs, Setting, Shape, Who, few, link_allowance, wait_limit,
+};
 use crate::bench::client::{Client, Endpoint};
 use crate::bench::error::BenchError;
 use crate::bench::figures::json_report;
@@ -41,12 +44,14 @@ pub(super) fn perform(
     args: &RelayArgs,
     wanted: Rows,
     congestion: Congestion,
+    events: &Payloads,
 ) -> Result<String, BenchError> {
     // A missing part fails now, and not after minutes of other rows.
     sdk_program()?;
     let is_wanted =
         |row: &Row| wanted == Rows::All || row.path().is_some() == (wanted == Rows::Distant);
-    let rows: Vec<Row> = ROWS.into_iter().filter(is_wanted).collect();
+    let rows: Vec<Row> =
+        ROWS.into_iter().filter(is_wanted).map(|row| row.with_events(events)).collect();
     let open = |path| Link::open(path, congestion).map(Arc::new);
     let no_link = match rows.iter().find_map(Row::path).map(open) {
         Some(Err(error)) if wanted == Rows::Distant => return Err(error),
@@ -56,8 +61,10 @@ pub(super) fn perform(
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
     let large = args.messages.unwrap_or(MESSAGES);
-    let most = rows.iter().map(|row| row.messages(large)).max().unwrap_or(large);
-    let waiter = Waiter::for_bench(wait_limit(most))?;
+    let limit = |row: &Row| {
+        wait_limit(row.messages(large)) + link_allowance(row.path(), row.messages(large), row.size)
+    };
+    let waiter = Waiter::for_bench(rows.iter().map(limit).max().unwrap_or_default())?;
     let (mut all, mut skipped) = (Vec::new(), Vec::new());
     for (number, &row) in (1..).zip(&rows) {
         let title = format!("row {number} of {}: {}", rows.len(), row.work());
@@ -69,7 +76,7 @@ pub(super) fn perform(
         complain(&format!("{title}, against {}", row.peer.name()));
         let link = row.path().map(open).transpose()?;
         link.iter().for_each(|link| complain(&format!("  link: {}", listed(&link.conditions))));
-        all.push(measure(row, link, args, large, &waiter)?);
+        all.push(measure(row, link, row.payloads(events), args, &waiter)?);
     }
     let (table, missed, runs) = (report::table(&all), report::missed(&all), args.runs as usize);
     complain(&format!("missed targets, shown in bold: {missed}"));
@@ -100,10 +107,11 @@ fn obstacle(row: &Row, args: &RelayArgs) -> Option<&'static str> {
 fn measure(
     row: Row,
     link: Option<Arc<Link>>,
+    payloads: Option<Payloads>,
     args: &RelayArgs,
-    large: u64,
     waiter: &Waiter,
 ) -> Result<Measured, BenchError> {
+    let large = args.messages.unwrap_or(MESSAGES);
     let shape = Shape { size: row.size, record: args.record, partitions: row.partitions };
     let bench = |shards| Bench {
         setting: Setting { shape: shape.clone(), ..Setting::usual() },
@@ -111,6 +119,7 @@ fn measure(
         real: args.up.clone().zip(args.down.clone()).filter(|_| row.network == Network::Real),
         round_trip: Duration::ZERO,
         link: link.clone(),
+        payloads: payloads.clone(),
         tls: row.network == Network::Tls,
         messages: row.messages(large),
         duration: None,
@@ -120,6 +129,7 @@ fn measure(
     let (ours, peer, theirs) = match row.peer {
         // The SDK loop has one thread.
         RowPeer::Sdk { .. } if row.partitions > 1 => (bench(Some(1)), Who::Sdk, bench(None)),
+        RowPeer::SdkOnLimitedLink => (bench(None), Who::Sdk, bench(None)),
         RowPeer::Sdk { .. } => (bench(None), Who::Sdk, bench(None)),
         RowPeer::Copy { .. } => (bench(None), Who::Copy, bench(None)),
         RowPeer::OneShard { .. } => (bench(Some(2)), Who::Ours, bench(Some(1))),
@@ -140,5 +150,6 @@ fn measure(
         sides.reverse();
     }
     let link = link.map(|link| link.conditions.clone());
-    Ok(Measured { row, messages: upstream.messages(), figures, link })
+    let payloads = payloads.as_ref().map(Payloads::json);
+    Ok(Measured { row, messages: upstream.messages(), figures, link, payloads })
 }

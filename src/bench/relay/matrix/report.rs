@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::rows::{Network, Row, RowPeer};
 use crate::bench::figures::{Spread, or_dash, rounded};
 use crate::bench::relay::figures::{Column, Figures};
+use crate::bench::relay::payloads::MESSAGE_HEADER;
 
 /// The JSON name and the heading of each ratio.
 const RATIOS: [(&str, &str); 3] = [
@@ -12,6 +13,15 @@ const RATIOS: [(&str, &str); 3] = [
     ("peer_cpu_over_ours", "peer's CPU ÷ ours"),
     ("cpu_over_peer", "our CPU ÷ peer's"),
 ];
+
+/// The same for our use of a link with a rate.
+const LINK_RATIOS: [(&str, &str); 3] = [
+    ("share_of_link", "rate ÷ link's"),
+    ("link_bytes_over_stored", "bytes on the link ÷ stored"),
+    ("neighbour_over_idle", "neighbour's round trip ÷ idle"),
+];
+/// A mirror fills a limited link, sends little twice, and leaves half of the link's queue empty.
+const LINK_TARGETS: [Target; 3] = [Target::AtLeast(0.9), Target::AtMost(1.12), Target::AtMost(1.5)];
 
 /// A row and its runs.
 pub struct Measured {
@@ -21,6 +31,8 @@ pub struct Measured {
     pub figures: Figures,
     /// The conditions of the row's link.
     pub link: Option<Value>,
+    /// What the payloads are, unless one is repeated.
+    pub payloads: Option<Value>,
 }
 
 #[derive(Clone, Copy)]
@@ -86,10 +98,41 @@ impl Measured {
                 cpu.and_then(|cpu| ratio([theirs, ours], Some(Target::AtLeast(cpu)))),
                 None,
             ],
+            RowPeer::SdkOnLimitedLink => [ratio(rates, None), None, None],
             RowPeer::Copy { cpu } | RowPeer::OneShard { cpu } => {
                 [ratio(rates, None), None, ratio([ours, theirs], Some(Target::AtMost(cpu)))]
             }
         }
+    }
+
+    /// In the order of [`LINK_RATIOS`]. `None` unless the row has a link with a rate.
+    fn link_ratios(&self) -> Option<[Ratio; 3]> {
+        let (path, figures) = (self.row.path()?, &self.figures);
+        let (size, stored) = (f64::from(self.row.size), f64::from(self.row.size + MESSAGE_HEADER));
+        let messages_per_second = figures.megabytes_per_second(Column::Ours).median * 1e6 / size;
+        let values = [
+            messages_per_second * stored / path.payload_rate()?,
+            figures.link_bytes_per_message(Column::Ours)?.median / stored,
+            figures.neighbour_millis(Column::Ours)?.median / path.round_trip_millis as f64,
+        ];
+        let has_targets = matches!(self.row.peer, RowPeer::SdkOnLimitedLink);
+        Some(std::array::from_fn(|at| Ratio {
+            value: rounded(values[at]),
+            target: has_targets.then_some(LINK_TARGETS[at]),
+        }))
+    }
+
+    /// The row's line in the table of limited links.
+    fn link_line(&self) -> Option<String> {
+        let ratios = self.link_ratios()?.map(Ratio::cell).join(" | ");
+        let pair = |of: fn(&Figures, Column) -> Option<Spread>| {
+            let [ours, theirs] = [Column::Ours, Column::Peer].map(|side| of(&self.figures, side));
+            Some(format!("{:.0} and {:.0}", ours?.median, theirs?.median))
+        };
+        let (bytes, neighbour) =
+            (pair(Figures::link_bytes_per_message)?, pair(Figures::neighbour_millis)?);
+        let (work, peer) = (self.row.work(), self.row.peer.name());
+        Some(format!("| {work} | {peer} | {ratios} | {bytes} | {neighbour} |"))
     }
 
     fn line(&self) -> String {
@@ -103,15 +146,21 @@ impl Measured {
     }
 
     pub fn json(&self) -> Value {
-        let Measured { row, messages, figures, link } = self;
+        let Measured { row, messages, figures, link, payloads } = self;
         let mut ratios = json!({});
         for ((name, _), ratio) in RATIOS.into_iter().zip(self.ratios()) {
             ratios[name] = ratio.map(Ratio::json).into();
+        }
+        for ((name, _), ratio) in
+            LINK_RATIOS.into_iter().zip(self.link_ratios().into_iter().flatten())
+        {
+            ratios[name] = ratio.json();
         }
         json!({
             "work": row.work(),
             "against": row.peer.name(),
             "size": row.size,
+            "payloads": payloads,
             "partitions": row.partitions,
             "round_trip_ms": row.round_trip_millis(),
             "link": link,
@@ -127,26 +176,40 @@ impl Measured {
 
 /// The number of ratios that miss their target.
 pub fn missed(all: &[Measured]) -> usize {
-    all.iter().flat_map(Measured::ratios).flatten().filter(|ratio| ratio.is_missed()).count()
+    let of_links = all.iter().filter_map(Measured::link_ratios).flatten();
+    let ratios = all.iter().flat_map(Measured::ratios).flatten().chain(of_links);
+    ratios.filter(|ratio| ratio.is_missed()).count()
 }
 
-/// The Markdown table.
+/// The Markdown table, and after it one for the links with a rate.
 pub fn table(all: &[Measured]) -> String {
     let ratios = RATIOS.map(|(_, heading)| heading).join(" | ");
     let head = format!(
         "| work | peer | {ratios} | MB/s, ours and peer's | CPU s/GB, ours and peer's |\n\
          |---|---|---|---|---|---|---|"
     );
-    std::iter::once(head).chain(all.iter().map(Measured::line)).collect::<Vec<_>>().join("\n")
+    let mut lines: Vec<String> =
+        std::iter::once(head).chain(all.iter().map(Measured::line)).collect();
+    let limited: Vec<String> = all.iter().filter_map(Measured::link_line).collect();
+    if !limited.is_empty() {
+        let ratios = LINK_RATIOS.map(|(_, heading)| heading).join(" | ");
+        lines.push(format!(
+            "\n| work | peer | {ratios} | bytes on the link per message, ours and peer's | \
+             neighbour's round trip in ms, beside us and the peer |\n|---|---|---|---|---|---|---|"
+        ));
+        lines.extend(limited);
+    }
+    lines.join("\n")
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
+    use super::super::rows::{Content, ROWS};
     use super::*;
     use crate::bench::relay::figures::Run;
-    use crate::bench::relay::link::Far;
+    use crate::bench::relay::link::{Far, LinkUse};
 
     /// Builds a row from runs of a million messages, given as (elapsed ms, CPU ms).
     fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> Measured {
@@ -155,12 +218,38 @@ mod tests {
             for &(elapsed, cpu) in runs {
                 let [elapsed, cpu] = [elapsed, cpu].map(Duration::from_millis);
                 let (counted, sends, peak_memory) = (messages, 1, 0);
-                figures.add(column, Run { counted, elapsed, messages, sends, cpu, peak_memory });
+                figures.add(
+                    column,
+                    Run { counted, elapsed, messages, sends, cpu, peak_memory, link: None },
+                );
             }
         }
-        let row =
-            Row { size: 1_000, partitions: 2, network: Network::link(5, 0.01, Far::Up), peer };
-        Measured { row, messages, figures, link: None }
+        let row = Row {
+            size: 1_000,
+            content: Content::Repeated,
+            partitions: 2,
+            network: Network::link(5, 0.01, Far::Up),
+            peer,
+        };
+        Measured { row, messages, figures, link: None, payloads: None }
+    }
+
+    #[test]
+    fn a_limited_link_has_targets_for_its_share_its_bytes_and_its_neighbour() {
+        let is_limited = |row: &Row| matches!(row.peer, RowPeer::SdkOnLimitedLink);
+        let row = Row { size: 91, ..ROWS.into_iter().find(is_limited).unwrap() };
+        let mut figures = Figures::new(row.size, Some("sdk"));
+        for (column, bytes, millis) in [(Column::Ours, 207, 100.0), (Column::Peer, 144, 149.0)] {
+            let link = Some(LinkUse { bytes: bytes * 80_000, neighbour_millis: Some(millis) });
+            let (elapsed, cpu) = (Duration::from_secs(1), Duration::from_secs(1));
+            let (counted, messages, sends, peak_memory) = (80_000, 80_000, 1, 0);
+            figures.add(column, Run { counted, elapsed, messages, sends, cpu, peak_memory, link });
+        }
+        let all = [Measured { row, messages: 80_000, figures, link: None, payloads: None }];
+        let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 1.5) | 207 and 144 | 100 and 149 |";
+        assert!(table(&all).ends_with(cells), "{}", table(&all));
+        assert_eq!(missed(&all), 1);
+        assert_eq!(all[0].json()["ratio"]["link_bytes_over_stored"]["met"], false);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::bench::relay::link::{Far, Path};
+use crate::bench::relay::payloads::Payloads;
 
 /// Payload bytes of the large and of the small messages.
 const LARGE: u32 = 1_000;
@@ -23,9 +24,14 @@ const CUT_OFF: Duration = Duration::from_secs(4);
 /// The other rows with a link copy this share of the messages, which keeps them to seconds. With 32
 /// partitions that is two full polls of the SDK loop for each.
 const LINK_PERCENT: u64 = 64;
+/// The rates of the limited links in Mbit/s. The faster one carries as many events as another row
+/// has large messages, which takes about 17 s, and the thin one as many as take the same time.
+const LIMITED_MBIT: u64 = 100;
+const THIN_MBIT: u64 = 10;
+const LIMITED_PARTITIONS: u32 = 4;
 
 /// All rows, in the order of the report.
-pub const ROWS: [Row; 16] = [
+pub const ROWS: [Row; 19] = [
     Row::sdk(LARGE, Network::Direct, 1.5, 2.0),
     Row::sdk(SMALL, Network::Direct, 3.0, 5.0),
     Row::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
@@ -36,6 +42,9 @@ pub const ROWS: [Row; 16] = [
     Row::long(Far::Up, LOSS, 32, 1.2),
     Row::long(Far::Down, 0.0, 1, 1.1),
     Row::long(Far::Down, LOSS, 1, 2.0),
+    Row::limited(Far::Up, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
+    Row::limited(Far::Down, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
+    Row::limited(Far::Up, THIN_MBIT, RowPeer::SdkOnLimitedLink),
     Row::sdk(LARGE, Network::Real, 1.15, 1.7),
     Row::sdk(SMALL, Network::Real, 1.3, 3.5),
     Row::sdk(LARGE, Network::Tls, 1.2, 1.4),
@@ -47,11 +56,21 @@ pub const ROWS: [Row; 16] = [
 /// One comparison.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Payload bytes of a message.
+    /// Payload bytes of a message, or their mean.
     pub size: u32,
+    pub content: Content,
     pub partitions: u32,
     pub network: Network,
     pub peer: RowPeer,
+}
+
+/// What the messages of a row hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Content {
+    /// One payload of the row's size, over and over.
+    Repeated,
+    /// Realistic messages, by this name. [`Row::with_events`] sets the name and the size.
+    Events(&'static str),
 }
 
 /// The servers and the connections to them.
@@ -72,6 +91,8 @@ pub enum Network {
 pub enum RowPeer {
     /// The least for our rate ÷ its rate, and for its CPU time ÷ ours.
     Sdk { rate: f64, cpu: Option<f64> },
+    /// The SDK loop for comparison only: the targets concern our use of the link.
+    SdkOnLimitedLink,
     /// The most for our CPU time ÷ its CPU time.
     Copy { cpu: f64 },
     /// The daemon on one shard, against two; the most for the CPU time of two ÷ that of one.
@@ -80,22 +101,47 @@ pub enum RowPeer {
 
 impl Network {
     pub const fn link(round_trip_millis: u64, loss_percent: f64, far: Far) -> Network {
-        Network::Link(Path { round_trip_millis, loss_percent, far })
+        Network::Link(Path { round_trip_millis, loss_percent, far, bits_per_second: None })
     }
 }
 
 impl Row {
     const fn sdk(size: u32, network: Network, rate: f64, cpu: f64) -> Row {
-        Row { size, partitions: 1, network, peer: RowPeer::Sdk { rate, cpu: Some(cpu) } }
+        Row { network, ..Row::direct(size, 1, RowPeer::Sdk { rate, cpu: Some(cpu) }) }
     }
 
     const fn long(far: Far, loss: f64, partitions: u32, rate: f64) -> Row {
         let network = Network::link(LONG_MILLIS, loss, far);
-        Row { size: LARGE, partitions, network, peer: RowPeer::Sdk { rate, cpu: None } }
+        Row { network, ..Row::direct(LARGE, partitions, RowPeer::Sdk { rate, cpu: None }) }
+    }
+
+    const fn limited(far: Far, megabits: u64, peer: RowPeer) -> Row {
+        let bits_per_second = Some(megabits * 1_000_000);
+        let path = Path { round_trip_millis: LONG_MILLIS, loss_percent: 0.0, far, bits_per_second };
+        let (network, content) = (Network::Link(path), Content::Events(""));
+        Row { size: 0, content, partitions: LIMITED_PARTITIONS, network, peer }
     }
 
     const fn direct(size: u32, partitions: u32, peer: RowPeer) -> Row {
-        Row { size, partitions, network: Network::Direct, peer }
+        Row { size, content: Content::Repeated, partitions, network: Network::Direct, peer }
+    }
+
+    /// Completes a row of events with what the command line has chosen for them.
+    pub(super) fn with_events(self, events: &Payloads) -> Row {
+        match self.content {
+            Content::Events(_) => {
+                Row { size: events.mean_size, content: Content::Events(events.name()), ..self }
+            }
+            _ => self,
+        }
+    }
+
+    /// The messages of a row whose content matters.
+    pub(super) fn payloads(&self, events: &Payloads) -> Option<Payloads> {
+        match self.content {
+            Content::Repeated => None,
+            Content::Events(_) => Some(events.clone()),
+        }
     }
 
     /// Whether the row compares two shards with one.
@@ -121,21 +167,35 @@ impl Row {
 
     /// The messages of a run, if a run of large messages has `large`.
     pub fn messages(&self, large: u64) -> u64 {
+        if let Some(bits) = self.path().and_then(|path| path.bits_per_second) {
+            return large.saturating_mul(bits / 1_000_000).div_ceil(LIMITED_MBIT);
+        }
         let is_reduced = self.path().is_some() && self.cut_off(large).is_none();
         let large =
             if is_reduced { large.saturating_mul(LINK_PERCENT).div_ceil(100) } else { large };
-        if self.size == SMALL { large.saturating_mul(SMALL_PER_LARGE) } else { large }
+        if self.size == SMALL && self.content == Content::Repeated {
+            large.saturating_mul(SMALL_PER_LARGE)
+        } else {
+            large
+        }
     }
 
     /// The workload's name in reports.
     pub fn work(&self) -> String {
-        let size = if self.size == LARGE { "1,000".to_owned() } else { self.size.to_string() };
+        let messages = match self.content {
+            Content::Repeated if self.size == LARGE => "1,000 B".to_owned(),
+            Content::Repeated => format!("{} B", self.size),
+            Content::Events(name) => name.to_owned(),
+        };
         let condition = match self.network {
             _ if self.is_sharded() => format!("{SHARDED_PARTITIONS} partitions on 2 shards"),
             Network::Direct => "no delay".to_owned(),
-            Network::Link(Path { round_trip_millis, loss_percent, far }) => {
+            Network::Link(Path { round_trip_millis, loss_percent, far, bits_per_second }) => {
                 let server = if far == Far::Up { "upstream" } else { "destination" };
                 let mut words = format!("{server} at {round_trip_millis} ms");
+                if let Some(bits) = bits_per_second {
+                    words += &format!(", {} Mbit/s", bits / 1_000_000);
+                }
                 if loss_percent > 0.0 {
                     words += &format!(", {loss_percent} % loss");
                 }
@@ -147,7 +207,7 @@ impl Row {
             Network::Tls => "TLS on both sides".to_owned(),
             Network::Real => "real servers".to_owned(),
         };
-        format!("{size} B, {condition}")
+        format!("{messages}, {condition}")
     }
 }
 
@@ -155,7 +215,7 @@ impl RowPeer {
     /// The name in reports.
     pub fn name(self) -> &'static str {
         match self {
-            RowPeer::Sdk { .. } => "sdk",
+            RowPeer::Sdk { .. } | RowPeer::SdkOnLimitedLink => "sdk",
             RowPeer::Copy { .. } => "copy",
             RowPeer::OneShard { .. } => "1 shard",
         }

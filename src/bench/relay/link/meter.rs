@@ -1,0 +1,82 @@
+//! Measures what one run costs a link: its bytes, and the delay for another user of the link.
+
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use super::{FAR, Link};
+use crate::bench::figures::Spread;
+use crate::bench::joined;
+
+/// The neighbour connects to this port of the far site. Nothing listens there, so the far kernel
+/// refuses at once, and the attempt takes one round trip.
+const CLOSED_PORT: u16 = 9;
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// An attempt that takes longer, because its packets were dropped, counts with this time.
+const PROBE_LIMIT: Duration = Duration::from_secs(2);
+
+/// What a run has cost the link.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::bench::relay) struct LinkUse {
+    /// The bytes of all IP packets in both directions.
+    pub bytes: u64,
+    /// The median round trip of the neighbour. Only a link with a rate has a queue to measure.
+    pub neighbour_millis: Option<f64>,
+}
+
+/// A measurement in progress.
+pub(in crate::bench::relay) struct Meter<'a> {
+    link: &'a Link,
+    bytes_before: u64,
+    neighbour: Option<Neighbour>,
+}
+
+struct Neighbour {
+    /// Dropping it ends the thread.
+    stop: Sender<()>,
+    /// Returns each round trip in milliseconds.
+    thread: JoinHandle<Vec<f64>>,
+}
+
+impl Meter<'_> {
+    pub fn start(link: &Link) -> io::Result<Meter<'_>> {
+        let neighbour =
+            link.path.bits_per_second.map(|_| link.near.namespace.run(Neighbour::start));
+        Ok(Meter {
+            link,
+            bytes_before: link.line.carried_bytes(),
+            neighbour: neighbour.transpose()?,
+        })
+    }
+
+    pub fn finish(self) -> LinkUse {
+        let bytes = self.link.line.carried_bytes() - self.bytes_before;
+        let neighbour_millis = self.neighbour.map(|Neighbour { stop, thread }| {
+            drop(stop);
+            Spread::of(joined(thread.join())).median
+        });
+        LinkUse { bytes, neighbour_millis }
+    }
+}
+
+impl Neighbour {
+    /// The thread stays in the caller's network namespace.
+    fn start() -> io::Result<Neighbour> {
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("neighbour".to_owned()).spawn(move || {
+            let mut round_trips = Vec::new();
+            loop {
+                let begun = Instant::now();
+                // The attempt always fails, and only its time matters.
+                _ = TcpStream::connect_timeout(&SocketAddr::from((FAR, CLOSED_PORT)), PROBE_LIMIT);
+                round_trips.push(begun.elapsed().as_secs_f64() * 1e3);
+                if stopped.recv_timeout(PROBE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return round_trips;
+                }
+            }
+        })?;
+        Ok(Neighbour { stop, thread })
+    }
+}

@@ -1,0 +1,188 @@
+//! The payloads of `bench relay` if their content matters, as it does on a link that compresses.
+//!
+//! Without them a benchmark repeats one record, which needs no memory and costs a mirror the same.
+#![allow(clippy::disallowed_methods)] // reads a file
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clap::Args;
+use serde_json::{Value, json};
+
+use crate::bench::events::EventGenerator;
+use crate::loopback::Message;
+
+const MAX_FILE_BYTES: u64 = 1 << 30;
+const MAX_LINES: usize = 20_000_000;
+const MAX_LINE_BYTES: usize = 1_000_000;
+/// A server takes frames of up to 64 MiB.
+const MAX_RECORD_BYTES: u64 = 60 << 20;
+/// The bytes that a server stores with each payload.
+pub(super) const MESSAGE_HEADER: u32 = 48;
+/// Every benchmark has the same events and ids.
+const SEED: u64 = 1;
+/// The mean size of the events is that of the first so many.
+const SAMPLED_EVENTS: usize = 10_000;
+
+/// The arguments that choose the payloads.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct PayloadOptions {
+    /// Send each line of this file as one message, and start over at its end. The file may have
+    /// 1 GiB and 20 million lines, and a line 1 MB. With --matrix it replaces the events
+    #[arg(long, value_name = "FILE", conflicts_with = "size")]
+    pub payloads: Option<PathBuf>,
+    /// Send generated JSON events of a web shop, of about 150 bytes each
+    #[arg(long, conflicts_with_all = ["size", "payloads", "matrix"])]
+    pub events: bool,
+}
+
+/// An endless series of messages. Their ids are random, as those of Iggy's SDKs are.
+#[derive(Clone, Debug)]
+pub(super) struct Payloads {
+    content: Content,
+    rng: fastrand::Rng,
+    /// The mean length of a payload, in bytes.
+    pub mean_size: u32,
+}
+
+#[derive(Clone, Debug)]
+enum Content {
+    Events(EventGenerator),
+    Lines { lines: Arc<[Bytes]>, next: usize },
+}
+
+impl PayloadOptions {
+    /// `None` if the arguments choose none. `record` is the number of messages in a record.
+    pub(super) fn load(&self, record: u32) -> Result<Option<Payloads>, String> {
+        match &self.payloads {
+            Some(path) => read_file(path)
+                .and_then(|text| Payloads::lines(&text, record))
+                .map(Some)
+                .map_err(|why| format!("--payloads {}: {why}", path.display())),
+            None => Ok(self.events.then(Payloads::events)),
+        }
+    }
+}
+
+impl Payloads {
+    fn new(content: Content, mean_size: usize) -> Payloads {
+        let mean_size = u32::try_from(mean_size).unwrap_or(u32::MAX);
+        Payloads { content, rng: fastrand::Rng::with_seed(SEED), mean_size }
+    }
+
+    pub fn events() -> Payloads {
+        let events = EventGenerator::new(SEED);
+        let bytes: usize = events.clone().take(SAMPLED_EVENTS).map(|event| event.len()).sum();
+        Payloads::new(Content::Events(events), (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
+    }
+
+    /// The lines that are not empty, without their line ends.
+    fn lines(text: &Bytes, record: u32) -> Result<Payloads, String> {
+        let mut lines = Vec::new();
+        for (number, line) in (1_u64..).zip(text.split(|byte| *byte == b'\n')) {
+            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            let stored = (line.len() as u64 + u64::from(MESSAGE_HEADER)) * u64::from(record);
+            if line.len() > MAX_LINE_BYTES {
+                let seen = format!("line {number} has {} bytes", line.len());
+                return Err(format!("{seen}, expected at most {MAX_LINE_BYTES}; remove that line"));
+            }
+            if stored > MAX_RECORD_BYTES {
+                let seen = format!("{record} messages like line {number} take {stored} bytes");
+                return Err(format!("{seen}, expected at most {MAX_RECORD_BYTES}; lower --record"));
+            }
+            lines.extend((!line.is_empty()).then(|| text.slice_ref(line)));
+            if lines.len() > MAX_LINES {
+                return Err(format!("it has more than {MAX_LINES} lines; use a part of it"));
+            }
+        }
+        if lines.is_empty() {
+            return Err("it has no line with a payload; write one message on each line".to_owned());
+        }
+        let bytes: usize = lines.iter().map(Bytes::len).sum();
+        let mean_size = (bytes + lines.len() / 2) / lines.len();
+        Ok(Payloads::new(Content::Lines { lines: lines.into(), next: 0 }, mean_size))
+    }
+
+    /// The next `count` messages, made at `now` microseconds since the Unix epoch.
+    pub fn next_record(&mut self, count: u32, now: u64) -> Vec<Message> {
+        let message = |_| Message {
+            id: self.rng.u128(1..),
+            origin_timestamp: now,
+            payload: self.next_payload(),
+            user_headers: Bytes::new(),
+        };
+        (0..count).map(message).collect()
+    }
+
+    fn next_payload(&mut self) -> Bytes {
+        match &mut self.content {
+            Content::Events(events) => events.next_event().into(),
+            Content::Lines { lines, next } => {
+                let line = lines[*next].clone();
+                *next = (*next + 1) % lines.len();
+                line
+            }
+        }
+    }
+
+    /// What the payloads are, for reports.
+    pub fn json(&self) -> Value {
+        match &self.content {
+            Content::Events(_) => json!({ "kind": "events" }),
+            Content::Lines { lines, .. } => json!({ "kind": "file", "lines": lines.len() }),
+        }
+    }
+
+    /// The same in a word.
+    pub fn name(&self) -> &'static str {
+        match self.content {
+            Content::Events(_) => "events",
+            Content::Lines { .. } => "a file's lines",
+        }
+    }
+}
+
+fn read_file(path: &Path) -> Result<Bytes, String> {
+    let mut text = Vec::new();
+    let read =
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text));
+    if read.map_err(|error| format!("cannot read it: {error}"))? as u64 > MAX_FILE_BYTES {
+        return Err(format!("it has more than {MAX_FILE_BYTES} bytes; use a part of it"));
+    }
+    Ok(text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(text: &[u8], record: u32) -> Result<Payloads, String> {
+        Payloads::lines(&Bytes::copy_from_slice(text), record)
+    }
+
+    #[test]
+    fn each_line_is_a_message_with_its_own_id_and_the_file_repeats() {
+        let mut payloads = lines(b"one\r\n\n\xff\x00\nthree33", 10).unwrap();
+        assert_eq!(payloads.mean_size, 4);
+        let record = payloads.next_record(4, 7);
+        let texts: Vec<&[u8]> = record.iter().map(|message| &message.payload[..]).collect();
+        assert_eq!(texts, [&b"one"[..], b"\xff\x00", b"three33", b"one"]);
+        assert_ne!(record[0].id, record[3].id);
+    }
+
+    #[test]
+    fn a_file_beyond_a_limit_is_refused_with_the_line() {
+        let long = |bytes| [b"a\n".to_vec(), vec![b'x'; bytes]].concat();
+        lines(&long(MAX_LINE_BYTES), 1).unwrap();
+        for (text, record, words) in [
+            (long(MAX_LINE_BYTES + 1), 1, "line 2 has 1000001 bytes"),
+            (long(70_000), 1_000, "lower --record"),
+            (b"\n\r\n".to_vec(), 1, "no line with a payload"),
+        ] {
+            assert!(lines(&text, record).unwrap_err().contains(words), "{words}");
+        }
+    }
+}
