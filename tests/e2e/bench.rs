@@ -417,9 +417,9 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
     let rows = report["rows"].as_array().expect("a list");
     // One CPU cannot run the row of two shards.
     let local = if report["machine"]["cpus"] == 1 { 7 } else { 8 };
-    let distant = if crate::bench_link::has_link("the matrix's rows with a link") { 11 } else { 0 };
+    let distant = if crate::bench_link::has_link("the matrix's rows with a link") { 15 } else { 0 };
     assert_eq!(rows.len(), local + distant, "{report:#}");
-    assert_eq!(report["skipped"].as_array().map(Vec::len), Some(19 - rows.len()));
+    assert_eq!(report["skipped"].as_array().map(Vec::len), Some(23 - rows.len()));
     let table = report["table"].as_str().expect("text");
     assert_eq!(
         table.lines().take_while(|line| !line.is_empty()).count(),

@@ -68,6 +68,22 @@ fn a_limited_link_carries_the_lines_of_a_file_and_counts_its_bytes() {
 }
 
 #[test]
+fn a_gateway_saves_bytes_of_events_but_not_of_random_payloads() {
+    if !has_link("a_gateway_saves_bytes_of_events") {
+        return;
+    }
+    let bytes = |flags: &str| {
+        let report = report(&scratch(), &format!("{SMALL} --gateway {flags}"));
+        assert_eq!(report["machine"]["peer"], "baseline");
+        ["ours", "peer"].map(|side| number(&report[side]["link_bytes_per_message"]))
+    };
+    let [packed, plain] = bytes("--events --link-far up");
+    assert!(packed < plain / 2.0, "{packed} and {plain} bytes per message");
+    let [packed, _] = bytes("--size 300 --link-far down");
+    assert!(packed > 300.0, "{packed} bytes per message");
+}
+
+#[test]
 fn named_servers_are_reached_across_a_link() {
     if !has_link("named_servers_are_reached_across_a_link") {
         return;

@@ -12,6 +12,7 @@ mod certificate;
 pub(super) mod coordination;
 mod copy;
 mod figures;
+mod gateway;
 pub mod idle;
 mod link;
 mod matrix;
@@ -31,6 +32,7 @@ pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
 use self::figures::{Column, Figures, Run};
+use self::gateway::Gateway;
 use self::link::{Link, LinkOptions, Meter, Path};
 use self::payloads::{PayloadOptions, Payloads};
 pub(crate) use self::side::Overrides;
@@ -154,6 +156,11 @@ pub(crate) struct RelayOptions {
     pub link: LinkOptions,
     #[command(flatten)]
     pub payloads: PayloadOptions,
+    /// Send tidegate's traffic through a gateway beside the far server. Unless --peer is given, the
+    /// peer is tidegate without a gateway. Without --events or --payloads each message is random
+    #[arg(long, requires = "link_round_trip",
+          conflicts_with_all = ["tls", "matrix", "baseline_version", "round_trip"])]
+    pub gateway: bool,
     /// Compare default settings with both peers at each size and distance that has a target, and
     /// print a Markdown table with missed targets in bold, which do not change the exit code.
     /// Progress goes to standard error, and --json has the figures under `rows` and the table under
@@ -173,6 +180,9 @@ pub(crate) struct RelayOptions {
     /// The command line has no `--max-batch-bytes`.
     #[arg(skip)]
     pub omits_batch_bytes: bool,
+    /// The command line has no `--peer`.
+    #[arg(skip)]
+    pub omits_peer: bool,
 }
 
 /// One side of the comparison.
@@ -190,6 +200,7 @@ impl RelayOptions {
         RelayOptions {
             omits_shards: omits("shards"),
             omits_batch_bytes: omits("max_batch_bytes"),
+            omits_peer: omits("peer"),
             ..self
         }
     }
@@ -217,6 +228,7 @@ impl RelayOptions {
                 "--server-version {version} is for the built-in brokers; --up and --down expect \
                  servers of release 0.9"
             )),
+            _ if self.gateway && self.omits_peer => peer(Who::Ours, self.brokers),
             Peer::None => Ok(None),
             // This peer is the default, so its absence is no error.
             Peer::Copy if is_newer => {
@@ -307,7 +319,8 @@ pub fn run(args: &RelayArgs) -> Exit {
 
 pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
     let payloads = match options.payloads.load(args.record) {
-        Ok(payloads) => payloads,
+        // A gateway would reduce a repeated record to nothing.
+        Ok(payloads) => payloads.or_else(|| options.gateway.then(|| Payloads::random(args.size))),
         Err(why) => return report::fail(args.json, Exit::Usage, &why),
     };
     if let Some(rows) = options.matrix {
@@ -341,9 +354,11 @@ fn perform(
     let mut upstream = bench.upstream(ours.brokers)?;
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
+    let direct = Bench { uses_gateway: false, ..bench.clone() };
     for turn in 0..args.runs {
         for side in &sides {
             let other = other.as_mut().filter(|other| other.brokers == side.brokers);
+            let bench = if side.column == Column::Ours { bench } else { &direct };
             let run = bench.measure(side.who, other.unwrap_or(&mut upstream))?;
             progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), size)));
             figures.add(side.column, run);
@@ -353,7 +368,7 @@ fn perform(
     }
     // The fixed rate of the latency run may be more than a limited link carries.
     let is_limited = bench.link.as_ref().is_some_and(|link| link.path.bits_per_second.is_some());
-    if args.latency > 0 && upstream.is_loopback() && !is_limited {
+    if args.latency > 0 && upstream.is_loopback() && !is_limited && !bench.uses_gateway {
         drop((upstream, other));
         progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
         for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != Who::Copy)) {
@@ -378,7 +393,11 @@ fn link_allowance(path: Option<Path>, messages: u64, size: u32) -> Duration {
     Duration::from_secs((seconds * LINK_PATIENCE).min(u32::MAX.into()) as u64)
 }
 
+/// A number of acked messages, and when it was first seen.
+type AckedAt = (u64, Instant);
+
 /// The settings shared by all runs.
+#[derive(Clone)]
 struct Bench {
     setting: Setting,
     overrides: Overrides,
@@ -387,6 +406,8 @@ struct Bench {
     link: Option<Arc<Link>>,
     /// `None` if every record is the same.
     payloads: Option<Payloads>,
+    /// The daemon reaches the far server of the link through a gateway.
+    uses_gateway: bool,
     tls: bool,
     messages: u64,
     duration: Option<Duration>,
@@ -441,6 +462,7 @@ impl Bench {
             round_trip: Duration::from_millis(args.round_trip),
             link: path.map(open).transpose()?,
             payloads,
+            uses_gateway: options.gateway,
             messages,
             cut_off: None,
             duration: args.duration.map(Duration::from_secs),
@@ -473,13 +495,51 @@ impl Bench {
         tables: &str,
     ) -> Result<Run, BenchError> {
         let mut destination = upstream.destination()?;
-        let sizes = (&self.setting, self.overrides);
+        let start_gateway = |link| Gateway::start(link, upstream, &destination, &self.waiter);
+        let gateway =
+            self.link.as_deref().filter(|_| self.uses_gateway).map(start_gateway).transpose()?;
+        let route = gateway.as_ref().map(|gateway| gateway.route);
+        let sizes = (&self.setting, Overrides { gateway: route, ..self.overrides });
         let meter = self.link.as_deref().map(Meter::start).transpose();
         let meter = meter.map_err(BenchError::machine("the link's neighbour"))?;
         let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
         let begun = Instant::now();
         let expected = upstream.messages();
-        // Count and time of the first and of the latest observed progress.
+        let (first, last) = self.await_copy(&mut side, upstream, &mut destination, begun)?;
+        let peak_memory = side.peak_memory();
+        let ended = side.stop()?;
+        let link = meter.map(Meter::finish);
+        let gateway_cpu = gateway.map(Gateway::stop).transpose()?.map(|ended| ended.cpu);
+        let acked = destination.acked()?;
+        if self.duration.is_none() && last.0 >= expected {
+            let what = format!("messages copied by {}", who.name());
+            BenchError::check_count(&what, acked.messages, expected)?;
+        }
+        let (before, from) = match first {
+            Some(first) if first.0 < last.0 => first,
+            // All messages arrived between two checks, so time from the start of the process.
+            _ => (0, begun),
+        };
+        Ok(Run {
+            counted: last.0 - before,
+            elapsed: (last.1 - from).max(Duration::from_micros(1)),
+            messages: acked.messages,
+            sends: acked.sends,
+            cpu: ended.cpu + gateway_cpu.unwrap_or_default(),
+            peak_memory,
+            link,
+        })
+    }
+
+    /// Waits until the run is over. Returns the first and the latest progress that it has seen.
+    fn await_copy(
+        &self,
+        side: &mut Side,
+        upstream: &mut Upstream,
+        destination: &mut Destination,
+        begun: Instant,
+    ) -> Result<(Option<AckedAt>, AckedAt), BenchError> {
+        let expected = upstream.messages();
         let (mut first, mut last) = (None, (0, begun));
         let mut polls = 0_u64;
         side.until(&self.waiter, "the last message at the destination", || {
@@ -504,28 +564,7 @@ impl Bench {
             }
             Ok(first.is_some_and(|(_, at)| now - at >= duration))
         })?;
-        let peak_memory = side.peak_memory();
-        let ended = side.stop()?;
-        let link = meter.map(Meter::finish);
-        let acked = destination.acked()?;
-        if self.duration.is_none() && last.0 >= expected {
-            let what = format!("messages copied by {}", who.name());
-            BenchError::check_count(&what, acked.messages, expected)?;
-        }
-        let (before, from) = match first {
-            Some(first) if first.0 < last.0 => first,
-            // All messages arrived between two checks, so time from the start of the process.
-            _ => (0, begun),
-        };
-        Ok(Run {
-            counted: last.0 - before,
-            elapsed: (last.1 - from).max(Duration::from_micros(1)),
-            messages: acked.messages,
-            sends: acked.sends,
-            cpu: ended.cpu,
-            peak_memory,
-            link,
-        })
+        Ok((first, last))
     }
 
     /// Measures latency at a steady rate.
@@ -552,6 +591,7 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "max_batch_bytes": bench.overrides.max_batch_bytes.unwrap_or(LARGEST_BATCH.into()),
         "max_buffered_bytes": bench.overrides.max_buffered_bytes.unwrap_or(default_buffers),
         "left_at_default": bench.overrides.unset(),
+        "gateway": bench.uses_gateway,
         "round_trip_ms": args.round_trip,
         "link": bench.link.as_ref().map(|link| &link.conditions),
         "tls": bench.tls || args.up.iter().chain(&args.down).any(|it| it.tls.is_some()),
@@ -604,7 +644,7 @@ mod tests {
         parse("--matrix --runs 1 --messages 10 --json --up h:1 --down h:2").unwrap();
         let flags = "size 100,record 1,partitions 2,shards 1,duration 1,verify on,round-trip 1,tls,\
             max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9,\
-            link-round-trip 1,link-loss 1,link-far down,link-rate 1,events";
+            link-round-trip 1,link-loss 1,link-far down,link-rate 1,events,gateway";
         for flag in flags.split(',') {
             let error = parse(&format!("--matrix --{flag}")).unwrap_err();
             assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flag}");
@@ -615,7 +655,7 @@ mod tests {
     fn the_flags_of_a_link_need_a_link() {
         parse("--matrix distant --link-congestion bbr").unwrap();
         parse("--link-round-trip 80ms --link-loss 0.01% --link-far down --up h --down h").unwrap();
-        let alone = "link-rate 1,link-loss 1,link-far down,link-congestion bbr";
+        let alone = "gateway,link-rate 1,link-loss 1,link-far down,link-congestion bbr";
         let beside = "round-trip 1,link-loss NaN,link-loss 11,link-loss=-1";
         for (link, flags) in
             [("", alone), ("--round-trip 1", alone), ("--link-round-trip 1", beside)]

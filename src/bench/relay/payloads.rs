@@ -51,7 +51,12 @@ pub(super) struct Payloads {
 #[derive(Clone, Debug)]
 enum Content {
     Events(EventGenerator),
-    Lines { lines: Arc<[Bytes]>, next: usize },
+    /// Bytes that do not compress, of the mean size.
+    Random,
+    Lines {
+        lines: Arc<[Bytes]>,
+        next: usize,
+    },
 }
 
 impl PayloadOptions {
@@ -77,6 +82,10 @@ impl Payloads {
         let events = EventGenerator::new(SEED);
         let bytes: usize = events.clone().take(SAMPLED_EVENTS).map(|event| event.len()).sum();
         Payloads::new(Content::Events(events), (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
+    }
+
+    pub fn random(size: u32) -> Payloads {
+        Payloads::new(Content::Random, size as usize)
     }
 
     /// The lines that are not empty, without their line ends.
@@ -120,6 +129,11 @@ impl Payloads {
     fn next_payload(&mut self) -> Bytes {
         match &mut self.content {
             Content::Events(events) => events.next_event().into(),
+            Content::Random => {
+                let mut bytes = vec![0; self.mean_size as usize];
+                self.rng.fill(&mut bytes);
+                bytes.into()
+            }
             Content::Lines { lines, next } => {
                 let line = lines[*next].clone();
                 *next = (*next + 1) % lines.len();
@@ -132,6 +146,7 @@ impl Payloads {
     pub fn json(&self) -> Value {
         match &self.content {
             Content::Events(_) => json!({ "kind": "events" }),
+            Content::Random => json!({ "kind": "random" }),
             Content::Lines { lines, .. } => json!({ "kind": "file", "lines": lines.len() }),
         }
     }
@@ -140,6 +155,7 @@ impl Payloads {
     pub fn name(&self) -> &'static str {
         match self.content {
             Content::Events(_) => "events",
+            Content::Random => "random bytes",
             Content::Lines { .. } => "a file's lines",
         }
     }

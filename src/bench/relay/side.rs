@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use super::brokers::{Destination, Upstream};
 use super::copy::{DOWN, UP};
+use super::gateway::GatewayRoute;
+use super::link::Far;
 use super::{Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::process::{Ended, Process, daemon_command};
@@ -43,21 +45,23 @@ impl Who {
     }
 }
 
-/// The sizing keys in the daemon's configuration. A key that is `None` keeps its default.
+/// The optional keys in the daemon's configuration. A key that is `None` keeps its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Overrides {
     pub shards: Option<u16>,
     pub max_batch_bytes: Option<u64>,
     pub max_buffered_bytes: Option<u64>,
+    pub gateway: Option<GatewayRoute>,
 }
 
 impl Overrides {
-    /// Sets every key as in `setting`.
+    /// Sets every sizing key as in `setting`.
     pub fn all(setting: &Setting) -> Overrides {
         Overrides {
             shards: Some(setting.shards),
             max_batch_bytes: Some(setting.max_batch_bytes),
             max_buffered_bytes: Some(setting.buffers()),
+            gateway: None,
         }
     }
 
@@ -66,7 +70,7 @@ impl Overrides {
         Overrides { shards: Some(setting.shards), ..Overrides::default() }
     }
 
-    /// The keys that keep their default.
+    /// The sizing keys that keep their default.
     pub fn unset(self) -> Vec<&'static str> {
         let keys = [
             ("shards", self.shards.is_none()),
@@ -237,8 +241,14 @@ fn config(
     let mut config = format!("[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n");
     config += &line("shards", overrides.shards.map(|shards| shards.to_string()));
     config += &line("max_buffered_bytes", overrides.max_buffered_bytes.map(size));
+    let gateway = |cluster| {
+        let route = overrides.gateway.filter(|route| route.cluster == cluster);
+        line("gateway", route.map(|route| text(&route.address.to_string())))
+    };
     config += &upstream.endpoint().config_table("upstream");
+    config += &gateway(Far::Up);
     config += &destination.endpoint().config_table("downstream");
+    config += &gateway(Far::Down);
     config += "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n";
     config += &line("verify_checksums", (!setting.verify).then(|| "false".to_owned()));
     config += &line("max_batch_bytes", overrides.max_batch_bytes.map(size));

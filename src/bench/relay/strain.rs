@@ -142,6 +142,7 @@ fn turns(
             cut_off: None,
             link: None,
             payloads: None,
+            uses_gateway: false,
             waiter: waiter.clone(),
         };
         bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))

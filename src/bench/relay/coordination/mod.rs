@@ -114,6 +114,7 @@ fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchE
         cut_off: None,
         link: None,
         payloads: None,
+        uses_gateway: false,
         waiter: waiter.clone(),
     };
     let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);

@@ -120,6 +120,7 @@ fn measure(
         round_trip: Duration::ZERO,
         link: link.clone(),
         payloads: payloads.clone(),
+        uses_gateway: false,
         tls: row.network == Network::Tls,
         messages: row.messages(large),
         duration: None,
@@ -131,6 +132,9 @@ fn measure(
         RowPeer::Sdk { .. } if row.partitions > 1 => (bench(Some(1)), Who::Sdk, bench(None)),
         RowPeer::SdkOnLimitedLink => (bench(None), Who::Sdk, bench(None)),
         RowPeer::Sdk { .. } => (bench(None), Who::Sdk, bench(None)),
+        RowPeer::NoGateway { .. } => {
+            (Bench { uses_gateway: true, ..bench(None) }, Who::Ours, bench(None))
+        }
         RowPeer::Copy { .. } => (bench(None), Who::Copy, bench(None)),
         RowPeer::OneShard { .. } => (bench(Some(2)), Who::Ours, bench(Some(1))),
     };

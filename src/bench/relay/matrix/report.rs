@@ -99,6 +99,7 @@ impl Measured {
                 None,
             ],
             RowPeer::SdkOnLimitedLink => [ratio(rates, None), None, None],
+            RowPeer::NoGateway { rate } => [ratio(rates, Some(Target::AtLeast(rate))), None, None],
             RowPeer::Copy { cpu } | RowPeer::OneShard { cpu } => {
                 [ratio(rates, None), None, ratio([ours, theirs], Some(Target::AtMost(cpu)))]
             }

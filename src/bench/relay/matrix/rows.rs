@@ -8,6 +8,8 @@ use crate::bench::relay::payloads::Payloads;
 /// Payload bytes of the large and of the small messages.
 const LARGE: u32 = 1_000;
 const SMALL: u32 = 100;
+/// Payload bytes of the random messages, which are about as large as the events.
+const RANDOM: u32 = 150;
 /// A run has this many small messages in place of each large one, and so takes about as long.
 const SMALL_PER_LARGE: u64 = 6;
 /// Partitions on both sides of the comparison of shards.
@@ -31,7 +33,7 @@ const THIN_MBIT: u64 = 10;
 const LIMITED_PARTITIONS: u32 = 4;
 
 /// All rows, in the order of the report.
-pub const ROWS: [Row; 19] = [
+pub const ROWS: [Row; 23] = [
     Row::sdk(LARGE, Network::Direct, 1.5, 2.0),
     Row::sdk(SMALL, Network::Direct, 3.0, 5.0),
     Row::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
@@ -45,6 +47,18 @@ pub const ROWS: [Row; 19] = [
     Row::limited(Far::Up, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
     Row::limited(Far::Down, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
     Row::limited(Far::Up, THIN_MBIT, RowPeer::SdkOnLimitedLink),
+    Row::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
+    Row::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
+    Row {
+        size: RANDOM,
+        content: Content::Random,
+        ..Row::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 0.95 })
+    },
+    Row {
+        partitions: 1,
+        network: Network::link(LONG_MILLIS, 0.0, Far::Down),
+        ..Row::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 1.5 })
+    },
     Row::sdk(LARGE, Network::Real, 1.15, 1.7),
     Row::sdk(SMALL, Network::Real, 1.3, 3.5),
     Row::sdk(LARGE, Network::Tls, 1.2, 1.4),
@@ -71,6 +85,8 @@ pub enum Content {
     Repeated,
     /// Realistic messages, by this name. [`Row::with_events`] sets the name and the size.
     Events(&'static str),
+    /// Different random bytes in each message, which no gateway can compress.
+    Random,
 }
 
 /// The servers and the connections to them.
@@ -93,6 +109,8 @@ pub enum RowPeer {
     Sdk { rate: f64, cpu: Option<f64> },
     /// The SDK loop for comparison only: the targets concern our use of the link.
     SdkOnLimitedLink,
+    /// The daemon without a gateway; the least for the rate through one ÷ that rate.
+    NoGateway { rate: f64 },
     /// The most for our CPU time ÷ its CPU time.
     Copy { cpu: f64 },
     /// The daemon on one shard, against two; the most for the CPU time of two ÷ that of one.
@@ -140,6 +158,7 @@ impl Row {
     pub(super) fn payloads(&self, events: &Payloads) -> Option<Payloads> {
         match self.content {
             Content::Repeated => None,
+            Content::Random => Some(Payloads::random(self.size)),
             Content::Events(_) => Some(events.clone()),
         }
     }
@@ -185,6 +204,7 @@ impl Row {
         let messages = match self.content {
             Content::Repeated if self.size == LARGE => "1,000 B".to_owned(),
             Content::Repeated => format!("{} B", self.size),
+            Content::Random => format!("{} random B", self.size),
             Content::Events(name) => name.to_owned(),
         };
         let condition = match self.network {
@@ -216,6 +236,7 @@ impl RowPeer {
     pub fn name(self) -> &'static str {
         match self {
             RowPeer::Sdk { .. } | RowPeer::SdkOnLimitedLink => "sdk",
+            RowPeer::NoGateway { .. } => "no gateway",
             RowPeer::Copy { .. } => "copy",
             RowPeer::OneShard { .. } => "1 shard",
         }
