@@ -1,6 +1,6 @@
 //! Decides over how many connections a backlog is read from a distant cluster.
 //!
-//! The number follows from the bytes in flight, because each connection carries one range. That
+//! The number follows from the measured rate, because each connection carries one range. That
 //! suffices unless losses keep the TCP windows far below the size of a range. The link then has no
 //! queue although requests take several round trips, and more connections are tried. They stay only
 //! if they raise the rate, because a link that drops its excess without queueing looks the same.
@@ -14,8 +14,8 @@ use crate::time::Millis;
 const FEWEST: usize = 4;
 /// No configuration allows a shard more connections than this.
 const MOST_PER_SHARD: usize = 256;
-/// Ranges are in flight for about this many round trips before they count as slow.
-const ROUND_TRIPS_PER_RANGE: f64 = 4.0;
+/// There are connections for the bytes of this many round trips, so that the rate can grow.
+const ROUND_TRIPS_PER_RANGE: f64 = 3.5;
 /// New connections need this long to log in and to open their windows, or this many round trips.
 const TRIAL: Duration = Duration::from_millis(1500);
 const TRIAL_ROUND_TRIPS: u32 = 16;
@@ -27,13 +27,12 @@ const HOLD: Duration = Duration::from_secs(30);
 /// What one round of the controller has shown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathLoad {
-    pub budget: f64,
     /// Bytes per second.
     pub rate: f64,
     pub round_trip: Duration,
     /// The link has a queue.
     pub has_queue: bool,
-    /// Requests of the largest allowed size take more than two round trips.
+    /// Requests of the largest allowed size take about two round trips or more.
     pub has_slow_requests: bool,
     pub shards: usize,
 }
@@ -71,8 +70,9 @@ impl ConnectionCount {
     pub fn handle_round(&mut self, now: Millis, load: PathLoad) {
         self.rate = self.rate.midpoint(load.rate);
         let useful = self.rate.max(load.rate) * load.round_trip.as_secs_f64();
-        let bytes = load.budget.min(useful * ROUND_TRIPS_PER_RANGE);
-        self.for_bytes = (bytes / RANGE_BYTES as f64).ceil() as usize;
+        let for_bytes = (useful * ROUND_TRIPS_PER_RANGE / RANGE_BYTES as f64) as usize;
+        // The rate of one round is noisy, and a connection that has been given up costs a login.
+        self.for_bytes = for_bytes.max(self.for_bytes.saturating_sub(1 + self.for_bytes / 16));
         self.had_queue |= load.has_queue;
         self.had_slow_requests |= load.has_slow_requests;
         if now < self.period_ends_at {

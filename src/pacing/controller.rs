@@ -30,8 +30,19 @@ const STARTUP_GROWTH: f64 = 4.0;
 const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
 /// Beyond this many round trips at the measured rate, the budget grows by [`SLOW_GROWTH`] at most.
 /// TCP's windows are the limit then, and a budget far ahead of them would flood the link later.
-const FAST_ROUND_TRIPS: f64 = 3.5;
+/// Sends need more, because BBR spreads each of them over time.
+const FAST_READ_ROUND_TRIPS: f64 = 2.1;
+const FAST_WRITE_ROUND_TRIPS: f64 = 3.0;
 const SLOW_GROWTH: f64 = 1.2;
+/// The factor for such a budget of polls, while the link has a queue now and then. A poll is sent
+/// when its connection has just run empty, so it can miss the queue that the others keep.
+const SLOW_DECLINE: f64 = 0.85;
+/// The least factor for a budget of sends. BBR's own probes lengthen the queue for a moment.
+const GENTLE_CUT: f64 = 0.85;
+/// If the first requests pass without any delay of their own, the link is fast, and the budget
+/// jumps to this size. The delay counts as at least the given seconds.
+const FAST_START_BUDGET: f64 = (768 << 10) as f64;
+const LEAST_BURST_DELAY: f64 = 0.004;
 /// No daemon has this much memory for requests.
 const LARGEST_BUDGET: f64 = (1_u64 << 40) as f64;
 /// Feeds take turns rather than divide the budget into more requests than this, or than there are
@@ -103,6 +114,8 @@ pub(crate) struct PathController {
     base: BaseDelay,
     connections: ConnectionCount,
     shares: ShardShares,
+    /// Some round has met a queue within the time before this one.
+    queue_seen_until: Millis,
     full_until: Millis,
     link_full_until: Millis,
 }
@@ -122,6 +135,7 @@ impl PathController {
             base: BaseDelay::new(direction),
             connections: ConnectionCount::default(),
             shares: ShardShares::new(shards),
+            queue_seen_until: Millis(0),
             full_until: Millis(0),
             link_full_until: Millis(0),
         }
@@ -194,20 +208,26 @@ impl PathController {
         let outcome = RoundOutcome { sample, in_flight, queue, lasting_queue };
         let target = self.base.target_queue().as_secs_f64();
         let has_queue = queue > target / 2.0;
-        self.calm_rounds = if sample.was_limited && !has_queue { self.calm_rounds + 1 } else { 0 };
+        if has_queue {
+            self.queue_seen_until = now + FULL_FOR;
+        }
+        if lasting_queue > target && outcome.is_bulk() {
+            self.phase = PacingPhase::Steady;
+        }
+        let is_calm = !has_queue || (self.phase == PacingPhase::Startup && queue < 2.0 * target);
+        self.calm_rounds = if sample.was_limited && is_calm { self.calm_rounds + 1 } else { 0 };
         self.detect_full_path(now, &outcome, lasting_queue > target / 2.0);
-        let budget = self.next_budget(&outcome);
+        let budget = self.next_budget(now, &outcome);
         let is_cut_for_queue = lasting_queue > 2.0 * target && budget < 0.95 * self.budget;
         self.base.note_congestion(is_cut_for_queue || self.latency > self.base.longest_latency());
         self.budget = budget.clamp(SMALLEST_REQUEST as f64, LARGEST_BUDGET);
 
         let round_trip = self.base.round_trip();
         let load = PathLoad {
-            budget: self.budget,
             rate: outcome.rate(),
             round_trip,
-            has_queue,
-            has_slow_requests: sample.was_limited && self.latency > 2 * round_trip,
+            has_queue: now < self.queue_seen_until,
+            has_slow_requests: sample.was_limited && self.latency > round_trip.mul_f64(1.7),
             shards: self.shares.shards(),
         };
         if self.direction == Direction::Read {
@@ -231,9 +251,6 @@ impl PathController {
         if !outcome.is_bulk() || !(has_queue || is_slow) {
             return;
         }
-        if self.phase == PacingPhase::Startup {
-            self.phase = PacingPhase::Steady;
-        }
         self.full_until = now + FULL_FOR.max(self.latency.mul_f64(FULL_FOR_REQUESTS));
         // The delay of a send is measured by TCP, so its queue is in the network. The delay of a
         // poll includes the server's time. But a busy server's replies arrive in short bursts,
@@ -245,7 +262,31 @@ impl PathController {
         }
     }
 
-    fn next_budget(&self, outcome: &RoundOutcome) -> f64 {
+    /// The most that the measured rate justifies as the next budget.
+    fn ceiling(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
+        let round_trip = self.base.fixed_latency(&outcome.sample) + self.base.target_queue();
+        let (round_trips, factor) = match self.direction {
+            Direction::Read if now < self.queue_seen_until && self.phase == PacingPhase::Steady => {
+                (FAST_READ_ROUND_TRIPS, SLOW_DECLINE)
+            }
+            Direction::Read => (FAST_READ_ROUND_TRIPS, SLOW_GROWTH),
+            Direction::Write => (FAST_WRITE_ROUND_TRIPS, SLOW_GROWTH),
+        };
+        (round_trips * outcome.rate() * round_trip.as_secs_f64()).max(self.budget * factor)
+    }
+
+    /// The budget that the link surely bears, judged by how long it delays one small burst.
+    fn fast_start(&self, outcome: &RoundOutcome) -> f64 {
+        let burst_delay = match self.direction {
+            Direction::Read => outcome.sample.latency() - self.base.round_trip().as_secs_f64(),
+            Direction::Write => outcome.queue,
+        };
+        let is_measured = outcome.sample.size() >= SMALLEST_REQUEST as f64 / 2.0;
+        let part = LEAST_BURST_DELAY / burst_delay.max(LEAST_BURST_DELAY);
+        if is_measured { FAST_START_BUDGET * part * part } else { 0.0 }
+    }
+
+    fn next_budget(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
         let RoundOutcome { sample, in_flight, queue, lasting_queue } = *outcome;
         let round_trip = self.base.round_trip().as_secs_f64();
         let target = self.base.target_queue().as_secs_f64();
@@ -275,9 +316,15 @@ impl PathController {
             true => factor.min(long_enough.max(target) / sample.transfer_time().max(1e-6)),
             false => factor,
         };
-        let fast_limit = FAST_ROUND_TRIPS * outcome.rate() * (fixed_latency + target);
-        let limit = fast_limit.max(self.budget * SLOW_GROWTH);
-        let mut budget = (self.budget * factor).min(limit).max(needed);
+        let is_moderate = sample.latency() < 4.0 * fixed_latency;
+        let factor = match self.direction {
+            Direction::Write if is_moderate => factor.max(GENTLE_CUT),
+            Direction::Read | Direction::Write => factor,
+        };
+        let mut budget = (self.budget * factor).min(self.ceiling(now, outcome)).max(needed);
+        if self.phase == PacingPhase::Startup {
+            budget = budget.max(self.fast_start(outcome));
+        }
         if !sample.was_limited {
             budget = if outcome.is_bulk() { budget.min(self.budget) } else { self.budget };
         }

@@ -227,6 +227,13 @@ impl InFlightWindow {
         }
     }
 
+    /// The reply to a poll is complete. If it was short, it has arrived in one piece.
+    pub fn handle_last_byte(&mut self, now: Now, number: u64) {
+        if self.requests.get(&number).is_some_and(|request| request.bytes < BULK_BYTES) {
+            self.handle_first_byte(now, number);
+        }
+    }
+
     /// Like [`InFlightWindow::handle_first_byte`], for a caller that has measured the delay.
     pub fn handle_delay(&mut self, number: u64, delay: Duration) {
         self.requests.entry(number).and_modify(|request| request.delay = Some(delay));

@@ -395,9 +395,11 @@ mod tests {
         let mut socket = socket_with_send();
         for now in [9_000, 18_000, 27_000] {
             socket.handle_kernel_progress(acked(now, 0));
-            assert!(socket.handle_timeout(Millis(now + 9_000), TIMEOUT).timed_out.is_empty());
+            assert!(
+                socket.handle_timeout(Millis(now + 9_000), TIMEOUT, IDLE_PING).timed_out.is_empty()
+            );
         }
-        let overdue = socket.handle_timeout(Millis(37_000), TIMEOUT);
+        let overdue = socket.handle_timeout(Millis(37_000), TIMEOUT, IDLE_PING);
         assert_eq!(overdue.cause, Some(ConnError::Silent(TIMEOUT)));
     }
 
@@ -405,7 +407,7 @@ mod tests {
     fn the_acks_of_later_requests_do_not_hide_a_reply_that_never_comes() {
         let mut socket = socket_with_send();
         socket.handle_kernel_progress(acked(9_000, 500));
-        let overdue = socket.handle_timeout(Millis(10_000), TIMEOUT);
+        let overdue = socket.handle_timeout(Millis(10_000), TIMEOUT, IDLE_PING);
         assert_eq!(overdue.timed_out, [Owner::Call(Ticket(1))]);
     }
 }

@@ -13,7 +13,7 @@ use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
 use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
-use crate::ingest::iggy::{Outcome, PollRequest, RESERVE_LEAST, Reader};
+use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
@@ -34,9 +34,8 @@ const EMPTY_POLL_BYTES: u64 = 600;
 /// whatever its path allows, unless they exceed [`send_size::LEAST`].
 const NEW_MESSAGES_PER_REPEAT: u64 = 8;
 
-/// On a long path, a poll of a backlog may ask for this many bytes at once. It is half of the least
-/// reservation, so larger messages than the earlier ones still fit the reply.
-const FIRST_FAR_POLL: u64 = RESERVE_LEAST / 2;
+/// On a long path, the second poll of a backlog may ask for this many bytes already.
+const FIRST_FAR_POLL: u64 = 256 << 10;
 
 /// A record that could not be read.
 #[derive(Debug)]

@@ -531,8 +531,11 @@ impl Conns {
         is_ping
     }
 
+    /// Notes the delay of a poll, unless the pool is logging in. A server answers nobody while it
+    /// checks a password, and that would look like a queue just when the rate is meant to grow.
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
         if let Some(&(conn, Waiter { purpose: Purpose::Poll, .. })) = self.waiting.get(&ticket)
+            && !self.slots.iter().any(Slot::is_joining_pool)
             && let Some(window) = self.paths.window(self.slots[conn.0 as usize].path)
         {
             window.handle_first_byte(now, ticket.0);
@@ -548,8 +551,7 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         let Some(window) = self.paths.window(slot.path) else { return };
         match (slot.side, slot.round_trip.take()) {
-            // A short reply arrives in one piece.
-            (Side::Upstream, _) => window.handle_first_byte(now, ticket.0),
+            (Side::Upstream, _) => window.handle_last_byte(now, ticket.0),
             (Side::Downstream, Some(round_trip)) => window.handle_round_trip(ticket.0, round_trip),
             (Side::Downstream, None) => {}
         }
@@ -643,6 +645,10 @@ impl Slot {
     fn leads_to(&self, options: &ConnOptions<'_>) -> bool {
         (&self.source, self.side, self.node.as_ref())
             == (options.source, options.side, options.node)
+    }
+
+    fn is_joining_pool(&self) -> bool {
+        self.pooled_until.is_some() && matches!(self.state, State::Dialling)
     }
 
     fn is_wanted(&self) -> bool {
