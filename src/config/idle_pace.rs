@@ -50,21 +50,27 @@ impl IdlePace {
     }
 
     /// The time between two polls of an idle partition. Only a poll proves that the partition still
-    /// holds the message that was copied last.
+    /// holds the message that was copied last. By default it stays below the 30 s after which the
+    /// commands of earlier releases take a lag for unknown.
     pub fn poll(self) -> Duration {
-        (self.interval * 300).min(Duration::from_secs(600))
+        (self.interval * 125).min(Duration::from_secs(600))
     }
 
     /// How long a 0.10 server is asked to wait for a message. By default it cuts a wait at 30 s,
     /// and a wait that ends before the next ping is due makes that ping unnecessary.
     pub fn wait(self) -> Duration {
-        (self.interval * 120).min(Duration::from_secs(24))
+        (self.interval * 60).min(Duration::from_secs(24))
     }
 
     /// The silence after which a connection is pinged. Some address translators forget a
     /// connection after four silent minutes.
     pub fn ping(self) -> Duration {
         (self.interval * 100).min(Duration::from_secs(120))
+    }
+
+    /// Whether new partitions are found later than with the default pace.
+    pub fn delays_discovery(self) -> bool {
+        self.discovery() > IdlePace::default().discovery()
     }
 
     /// The default of `discovery_interval`.

@@ -6,6 +6,7 @@
 //! look their topics up every `idle_interval`.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use crate::shard::mirror::watch::IdleEvent;
 
 /// The time before the first summary, in which the source finds its topics and starts their feeds.
 const START_DELAY: Duration = Duration::from_secs(3);
+/// If a summary takes this long beyond a few round trips, the shards look their topics up again.
+const LATE_AFTER: Duration = Duration::from_millis(500);
 /// How long after [`NoSummary::Unsuitable`] the task tries again.
 const RETRY_UNSUITABLE: Duration = Duration::from_secs(600);
 /// A summary has every stream of the server. It saves traffic only while it is smaller than the
@@ -85,7 +88,19 @@ pub(super) async fn run(control: &Control, source: &Source, upstream: &SharedLin
         if source.is_paused() || source.feed_count() == 0 {
             continue;
         }
-        match request_summary(upstream, source, latest.is_none()).await {
+        let mut request = pin!(request_summary(upstream, source, latest.is_none()));
+        let patience = LATE_AFTER + upstream.round_trip().unwrap_or_default() * 4;
+        let summary = match monoio::time::timeout(patience, &mut request).await {
+            Ok(summary) => summary,
+            Err(_) => {
+                // The shards' own connections may still work.
+                if latest.take().is_some() {
+                    tell_shards(control, source, &IdleEvent::SummaryLost);
+                }
+                request.await
+            }
+        };
+        match summary {
             // The shards may have removed the source by now.
             _ if source.ending.is_set() => break,
             Ok(summary) => {

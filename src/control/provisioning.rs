@@ -67,6 +67,8 @@ pub(crate) struct Source {
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
+    /// The same for the lookups of the topics' partitions.
+    found_at: Cell<Option<UnixMicros>>,
     /// When [`Source::renew_topics`] last took effect.
     renewed_at: Cell<Option<Millis>>,
     pub(super) offsets: Option<OffsetSync>,
@@ -104,6 +106,7 @@ impl Source {
             feeds: RefCell::default(),
             shared: None,
             listed_at: Cell::new(None),
+            found_at: Cell::new(None),
             renewed_at: Cell::new(None),
             paused: Cell::new(false),
             held: RefCell::default(),
@@ -386,6 +389,12 @@ impl Source {
         status.offsets.readiness.extend(readiness.map(|it| (self.plan.key.clone(), now.mono, it)));
         if !self.ending.is_set() {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
+        }
+        if self.options.idle_pace.delays_discovery() {
+            // A partition that was added minutes ago may have no feed yet, and so no lag.
+            let latest = machine.partitions_found_at().filter(|_| feeds.are_reported());
+            self.found_at.set(latest.or(self.found_at.get()));
+            status.lag_times.add(self.plan.key.clone(), self.found_at.get().map(|at| at.0));
         }
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());

@@ -641,7 +641,7 @@ impl Reader {
     /// messages come one by one is idle at once, because the short pauses would only cost traffic.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
         let is_distant = now.since(self.asked_at) >= LONG_PATH;
-        let is_sparse = self.isolated >= ISOLATED_IN_A_ROW;
+        let is_sparse = self.isolated >= ISOLATED_IN_A_ROW && now < self.active_until;
         let shortest = if is_distant && is_sparse { IDLE_LONGEST } else { IDLE_FIRST };
         self.idle = pause.clamp(shortest, IDLE_LONGEST);
         self.next_at = now + (self.idle + Duration::from_micros(999));

@@ -11,8 +11,8 @@ use crate::sim::run::Sim;
 use crate::sim::scenario::{EAST, WEST};
 
 /// A mirror at rest renews the time of its lag within this many milliseconds. With the default
-/// `idle_interval` it polls after a minute, once the wait of 24 s that is then in flight has ended.
-const LAG_RENEWAL: u64 = 120_000;
+/// `idle_interval` it polls after 25 s, once the wait of 12 s that is then in flight has ended.
+const LAG_RENEWAL: u64 = 45_000;
 
 impl Sim {
     /// Delivers the replies to parked reads and held sends. Returns when the next ones are due.

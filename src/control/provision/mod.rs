@@ -291,6 +291,13 @@ impl Provisioner {
         NewFeed { topic: 0, ..feed }.spec(id, Arc::new(plan), generation)
     }
 
+    /// The time up to which every partition of the running topics has a feed.
+    pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
+        let is_running =
+            |topic: &&Topic| topic.condition.status == Status::Running && !topic.is_held;
+        self.topics.values().filter(is_running).filter_map(|topic| topic.found_at).min()
+    }
+
     /// When the latest listing began, once each of its topics has feeds or a finding.
     pub(crate) fn listed_at(&self) -> Option<UnixMicros> {
         let listed_at = self.discovery.as_ref()?.listed_at().filter(|_| self.fresh.is_empty())?;

@@ -354,6 +354,7 @@ impl Rounds {
         }
         self.answer_feeds(topic, Ok(created_at));
         topic.downstream_created_at = created_at;
+        topic.found_at = Some(now.wall);
         topic.backoff.reset();
         topic.go(Step::FindUpstream, now.mono + self.plan.discovery_interval);
         topic.condition.update(reason::RUNNING, String::new(), now);

@@ -36,6 +36,8 @@ pub(super) struct Topic {
     pub is_held: bool,
     pub step: Step,
     pub due: Millis,
+    /// When a round has last given each of its partitions a feed.
+    pub found_at: Option<UnixMicros>,
     /// No request is made before this time, because a change may still take effect.
     pub quiet_until: Millis,
     /// No partitions are added before this time, because a lookup may still show the count from
@@ -150,6 +152,7 @@ impl Topic {
             is_held: false,
             step: Step::FindUpstream,
             due: now.mono,
+            found_at: None,
             quiet_until: Millis(0),
             grow_at: Millis(0),
             upstream: None,

@@ -179,6 +179,11 @@ impl TopicWatch {
         let is_consistent = info.as_ref().is_some_and(counts_add_up);
         self.changed.take_if(|period| asked_at >= period.start && is_consistent);
         self.changed.take_if(|period| asked_at >= period.start && now >= period.end);
+        let is_recent = now.since(self.stream_changed_at) < Duration::from_secs(1);
+        if info.is_some() && !is_consistent && is_recent {
+            // The partitions' counts lag the topic's, and no later summary will show the change.
+            self.changed.get_or_insert(now..now + CHANGED_FOR);
+        }
         match info {
             Some(info) => self.remember(now, info, is_consistent),
             None => {

@@ -200,7 +200,9 @@ impl Watches {
 
     /// Watches a feed if it is quiet. Returns when it then polls by itself.
     pub fn watch_if_quiet(&mut self, now: Millis, conns: &Conns, feed: Watched<'_>) -> Wake {
-        if !feed.is_quiet() {
+        // A poll that is due may be waiting for room on its path, and must not be put off.
+        let is_queued = conns.paths.is_queued(conns.slot(feed.parts.up).path, feed.parts.id);
+        if !feed.is_quiet() || is_queued {
             return None;
         }
         let pace = self.policy(&feed.parts.plan.key).pace;
@@ -467,10 +469,11 @@ impl Watches {
         for id in &watch.idle {
             let Some(Watched { parts, .. }) = cx.feed(*id) else { continue };
             if let Some(info) = &info {
-                let Some(row) = info.partition(parts.partition) else { continue };
+                // The poll of a partition that was removed reports that.
+                let row = info.partition(parts.partition);
                 if info.created_at != parts.ledger.entry().upstream_created_at {
                     parts.history.is_verified = false;
-                } else if !watch.calls_for_poll(info, row, &parts.reader) {
+                } else if row.is_some_and(|row| !watch.calls_for_poll(info, row, &parts.reader)) {
                     continue;
                 }
             }
