@@ -15,7 +15,9 @@ const FEWEST: usize = 4;
 /// No configuration allows a shard more connections than this.
 const MOST_PER_SHARD: usize = 256;
 /// There are connections for the bytes of this many round trips, so that the rate can grow.
-const ROUND_TRIPS_PER_RANGE: f64 = 3.5;
+/// During the start they are opened further ahead, because their logins take seconds.
+const ROUND_TRIPS_PER_RANGE: f64 = 3.0;
+const ROUND_TRIPS_AT_START: f64 = 6.0;
 /// New connections need this long to log in and to open their windows, or this many round trips.
 const TRIAL: Duration = Duration::from_millis(1500);
 const TRIAL_ROUND_TRIPS: u32 = 16;
@@ -34,6 +36,8 @@ pub(super) struct PathLoad {
     pub has_queue: bool,
     /// Requests of the largest allowed size take about two round trips or more.
     pub has_slow_requests: bool,
+    /// The rate has not met its limit yet.
+    pub is_starting: bool,
     pub shards: usize,
 }
 
@@ -70,7 +74,9 @@ impl ConnectionCount {
     pub fn handle_round(&mut self, now: Millis, load: PathLoad) {
         self.rate = self.rate.midpoint(load.rate);
         let useful = self.rate.max(load.rate) * load.round_trip.as_secs_f64();
-        let for_bytes = (useful * ROUND_TRIPS_PER_RANGE / RANGE_BYTES as f64) as usize;
+        let is_open = load.is_starting && !load.has_queue;
+        let round_trips = if is_open { ROUND_TRIPS_AT_START } else { ROUND_TRIPS_PER_RANGE };
+        let for_bytes = (useful * round_trips / RANGE_BYTES as f64) as usize;
         // The rate of one round is noisy, and a connection that has been given up costs a login.
         self.for_bytes = for_bytes.max(self.for_bytes.saturating_sub(1 + self.for_bytes / 16));
         self.had_queue |= load.has_queue;

@@ -33,7 +33,9 @@ const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
 /// Sends need more, because BBR spreads each of them over time.
 const FAST_READ_ROUND_TRIPS: f64 = 2.1;
 const FAST_WRITE_ROUND_TRIPS: f64 = 3.0;
-const SLOW_GROWTH: f64 = 1.2;
+const SLOW_GROWTH: f64 = 1.1;
+/// The same during the start, as long as each round raises the rate.
+const RISING_GROWTH: f64 = 1.6;
 /// The factor for such a budget of polls, while the link has a queue now and then. A poll is sent
 /// when its connection has just run empty, so it can miss the queue that the others keep.
 const SLOW_DECLINE: f64 = 0.85;
@@ -54,6 +56,8 @@ const SHORTEST_ROUND: Duration = Duration::from_millis(20);
 /// A path counts as full for this long after a round that has shown it, or for this many requests.
 const FULL_FOR: Duration = Duration::from_secs(3);
 const FULL_FOR_REQUESTS: f64 = 6.0;
+/// A queue counts as recent for this long.
+const QUEUE_MEMORY: Duration = Duration::from_secs(6);
 /// A smaller reply may arrive in one piece even over a full link.
 const STREAMED_BYTES: f64 = (256 << 10) as f64;
 
@@ -71,6 +75,7 @@ enum PacingPhase {
 #[derive(Clone, Copy, Debug)]
 struct RoundOutcome {
     sample: TransferSample,
+    finished: TransferSample,
     /// The bytes in flight on all shards.
     in_flight: f64,
     queue: f64,
@@ -82,7 +87,7 @@ struct RoundOutcome {
 impl RoundOutcome {
     /// Bytes per second, by Little's law.
     fn rate(&self) -> f64 {
-        self.in_flight / self.sample.latency()
+        self.in_flight / self.finished.latency().max(self.sample.latency())
     }
 
     /// Whether enough bytes were in flight to say anything about the path's capacity.
@@ -105,6 +110,10 @@ pub(crate) struct PathController {
     /// The round does not end before this time.
     round_lasts_until: Millis,
     sample: TransferSample,
+    /// See [`TransferReport::finished`].
+    finished: TransferSample,
+    /// The rate in the previous round.
+    rate: f64,
     /// The mean latency in the previous round.
     latency: Duration,
     /// The queueing delay in the previous round, in seconds.
@@ -129,6 +138,8 @@ impl PathController {
             round: 0,
             round_lasts_until: Millis(0),
             sample: TransferSample::default(),
+            finished: TransferSample::default(),
+            rate: 0.0,
             latency: Duration::ZERO,
             queue: 0.0,
             calm_rounds: 0,
@@ -182,6 +193,7 @@ impl PathController {
         let has_joined = self.shares.handle_report(now, shard, &report);
         let patience = self.base.longest_latency() + self.latency;
         let has_left = self.shares.forget_silent_shards(now, patience);
+        self.finished += report.finished;
         if report.round == self.round {
             self.sample += report.sample;
         }
@@ -196,6 +208,7 @@ impl PathController {
 
     fn end_round(&mut self, now: Millis, in_flight: f64) {
         let sample = std::mem::take(&mut self.sample);
+        let finished = std::mem::take(&mut self.finished);
         self.round = self.round.wrapping_add(1);
         if let PacingPhase::Drain { .. } = self.phase {
             self.base.handle_drain(now, &sample);
@@ -205,11 +218,11 @@ impl PathController {
         self.latency = Duration::from_secs_f64(sample.latency());
         let queue = self.base.handle_round(now, &sample).as_secs_f64();
         let lasting_queue = std::mem::replace(&mut self.queue, queue).min(queue);
-        let outcome = RoundOutcome { sample, in_flight, queue, lasting_queue };
+        let outcome = RoundOutcome { sample, finished, in_flight, queue, lasting_queue };
         let target = self.base.target_queue().as_secs_f64();
         let has_queue = queue > target / 2.0;
         if has_queue {
-            self.queue_seen_until = now + FULL_FOR;
+            self.queue_seen_until = now + QUEUE_MEMORY;
         }
         if lasting_queue > target && outcome.is_bulk() {
             self.phase = PacingPhase::Steady;
@@ -220,6 +233,7 @@ impl PathController {
         let budget = self.next_budget(now, &outcome);
         let is_cut_for_queue = lasting_queue > 2.0 * target && budget < 0.95 * self.budget;
         self.base.note_congestion(is_cut_for_queue || self.latency > self.base.longest_latency());
+        self.rate = outcome.rate();
         self.budget = budget.clamp(SMALLEST_REQUEST as f64, LARGEST_BUDGET);
 
         let round_trip = self.base.round_trip();
@@ -228,6 +242,7 @@ impl PathController {
             round_trip,
             has_queue: now < self.queue_seen_until,
             has_slow_requests: sample.was_limited && self.latency > round_trip.mul_f64(1.7),
+            is_starting: self.phase == PacingPhase::Startup,
             shards: self.shares.shards(),
         };
         if self.direction == Direction::Read {
@@ -265,12 +280,14 @@ impl PathController {
     /// The most that the measured rate justifies as the next budget.
     fn ceiling(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
         let round_trip = self.base.fixed_latency(&outcome.sample) + self.base.target_queue();
+        let is_rising = self.phase == PacingPhase::Startup && outcome.rate() > 1.1 * self.rate;
+        let growth = if is_rising { RISING_GROWTH } else { SLOW_GROWTH };
         let (round_trips, factor) = match self.direction {
             Direction::Read if now < self.queue_seen_until && self.phase == PacingPhase::Steady => {
                 (FAST_READ_ROUND_TRIPS, SLOW_DECLINE)
             }
-            Direction::Read => (FAST_READ_ROUND_TRIPS, SLOW_GROWTH),
-            Direction::Write => (FAST_WRITE_ROUND_TRIPS, SLOW_GROWTH),
+            Direction::Read => (FAST_READ_ROUND_TRIPS, growth),
+            Direction::Write => (FAST_WRITE_ROUND_TRIPS, growth),
         };
         (round_trips * outcome.rate() * round_trip.as_secs_f64()).max(self.budget * factor)
     }
@@ -287,7 +304,7 @@ impl PathController {
     }
 
     fn next_budget(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
-        let RoundOutcome { sample, in_flight, queue, lasting_queue } = *outcome;
+        let RoundOutcome { sample, in_flight, queue, lasting_queue, .. } = *outcome;
         let round_trip = self.base.round_trip().as_secs_f64();
         let target = self.base.target_queue().as_secs_f64();
         // A change of the budget by some part changes the latency, and with it the queue, by the

@@ -37,10 +37,11 @@ pub(crate) struct TransferReport {
     /// The round in which the sampled requests began.
     pub(super) round: u32,
     pub(super) sample: TransferSample,
+    /// All requests that have ended since the previous report, whenever they began. A round ends
+    /// before its slowest requests do, so `sample` alone would overstate the rate.
+    pub(super) finished: TransferSample,
     /// The mean bytes that the shard had in flight when its latest requests began.
     pub(super) in_flight: u64,
-    /// The budget has limited one of those requests.
-    pub(super) was_limited: bool,
     /// The number of the shard's latest turn that is over, and whether it waits for another one.
     pub(super) ended_turn: u32,
     pub(super) wants_turn: bool,

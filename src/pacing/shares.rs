@@ -86,7 +86,8 @@ impl ShardShares {
             self.waiting.push_back(shard);
         }
         demand.reported_at = now;
-        (report.was_limited || report.wants_turn) && demand.limited_at.replace(now).is_none()
+        (report.finished.was_limited || report.wants_turn)
+            && demand.limited_at.replace(now).is_none()
     }
 
     /// A shard that neither waits nor was limited for this long is no longer active. Returns

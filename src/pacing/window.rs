@@ -65,7 +65,9 @@ pub(crate) struct InFlightWindow {
     has_asked_for_turn: bool,
     /// Of the requests that began in the current round.
     sample: TransferSample,
-    unreported: Unreported,
+    /// Of all requests since the latest report, and the sum of their bytes times those in flight.
+    finished: TransferSample,
+    weighted_in_flight: f64,
     /// See [`TransferReport`].
     mean_in_flight: u64,
     reported_at: Millis,
@@ -105,15 +107,6 @@ impl FeedQueue {
     }
 }
 
-/// The requests of any round that have ended since the latest report.
-#[derive(Debug, Default)]
-struct Unreported {
-    bytes: f64,
-    /// The sum of their bytes times the bytes in flight.
-    weighted_in_flight: f64,
-    was_limited: bool,
-}
-
 impl InFlightWindow {
     pub fn new(grant: Grant) -> InFlightWindow {
         InFlightWindow {
@@ -129,7 +122,8 @@ impl InFlightWindow {
             used_turn: 0,
             ended_turn: 0,
             has_asked_for_turn: false,
-            unreported: Unreported::default(),
+            finished: TransferSample::default(),
+            weighted_in_flight: 0.0,
             mean_in_flight: 0,
             sample: TransferSample::default(),
             reported_at: Millis(0),
@@ -264,12 +258,13 @@ impl InFlightWindow {
     fn record(&mut self, now: Now, request: RequestInFlight) {
         let RequestInFlight { bytes, in_flight, delay, kernel_round_trip, is_limited, .. } =
             request;
-        self.unreported.bytes += bytes as f64;
-        self.unreported.weighted_in_flight += bytes as f64 * in_flight as f64;
-        self.unreported.was_limited |= is_limited;
+        let latency = now.since(request.began_at);
+        let transfer = FinishedTransfer { bytes, latency, delay, kernel_round_trip };
+        self.finished.record(transfer);
+        self.finished.was_limited |= is_limited;
+        self.weighted_in_flight += bytes as f64 * in_flight as f64;
         if request.round == self.grant.round {
-            let latency = now.since(request.began_at);
-            self.sample.record(FinishedTransfer { bytes, latency, delay, kernel_round_trip });
+            self.sample.record(transfer);
             self.sample.was_limited |= is_limited;
         }
     }
@@ -311,18 +306,19 @@ impl InFlightWindow {
         let is_between_turns = self.in_flight < BULK_BYTES || self.used_turn == self.ended_turn;
         let ends_turn = is_between_turns && self.used_turn != self.ended_turn;
         let wants_turn = is_between_turns && self.grant.turn.is_some() && !self.queue.is_empty();
-        let (least_bytes, interval) = match self.unreported.was_limited {
+        let (least_bytes, interval) = match self.finished.was_limited {
             true => (1, self.grant.report_interval),
             false => (SMALLEST_REQUEST, IDLE_REPORT_INTERVAL),
         };
         let has_news =
-            self.unreported.bytes >= least_bytes as f64 && now.since(self.reported_at) >= interval;
+            self.finished.bytes >= least_bytes as f64 && now.since(self.reported_at) >= interval;
         if !(has_news || ends_turn || (wants_turn && !self.has_asked_for_turn)) {
             return None;
         }
-        let unreported = std::mem::take(&mut self.unreported);
-        if unreported.bytes > 0.0 {
-            self.mean_in_flight = (unreported.weighted_in_flight / unreported.bytes) as u64;
+        let finished = std::mem::take(&mut self.finished);
+        if finished.bytes > 0.0 {
+            let weighted = std::mem::take(&mut self.weighted_in_flight);
+            self.mean_in_flight = (weighted / finished.bytes) as u64;
         }
         if ends_turn {
             self.ended_turn = self.used_turn;
@@ -334,7 +330,7 @@ impl InFlightWindow {
             round: self.grant.round,
             sample: std::mem::take(&mut self.sample),
             in_flight: self.mean_in_flight,
-            was_limited: unreported.was_limited,
+            finished,
             ended_turn: self.ended_turn,
             wants_turn: is_new_wish,
         })

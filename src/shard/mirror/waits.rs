@@ -25,7 +25,7 @@ use crate::time::Millis;
 const GROUPS_PER_CONNECTION: usize = 48;
 /// A waiting feed whose end no wait confirms polls every [`IdlePace::poll`]. Beside a busy
 /// partition it polls this many times as often, because the answers may be hiding its messages.
-const BESIDE_BUSY: u32 = 6;
+const BESIDE_BUSY: u32 = 5;
 /// A wait costs the server a read for each partition, so a group's waits start this much apart for
 /// each of them. They are never further apart than [`RETRY`].
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
