@@ -10,8 +10,9 @@ use std::time::Duration;
 use super::RANGE_BYTES;
 use crate::time::Millis;
 
-/// While one request waits for its round trip, the others keep the link busy.
-const FEWEST: usize = 4;
+/// While some requests wait for their round trip, the others keep the link busy. With fewer
+/// connections, each reply is a burst that a small buffer on the path cannot hold.
+const FEWEST: usize = 6;
 /// No configuration allows a shard more connections than this.
 const MOST_PER_SHARD: usize = 256;
 /// There are connections for the bytes of this many round trips, so that the rate can grow.

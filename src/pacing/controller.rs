@@ -31,14 +31,14 @@ const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
 /// Beyond this many round trips at the measured rate, the budget grows by [`SLOW_GROWTH`] at most.
 /// TCP's windows are the limit then, and a budget far ahead of them would flood the link later.
 /// Sends need more, because BBR spreads each of them over time.
-const FAST_READ_ROUND_TRIPS: f64 = 2.1;
+const FAST_READ_ROUND_TRIPS: f64 = 1.9;
 const FAST_WRITE_ROUND_TRIPS: f64 = 3.0;
-const SLOW_GROWTH: f64 = 1.1;
-/// The same during the start, as long as each round raises the rate.
+const SLOW_GROWTH: f64 = 1.05;
+/// The same during the start, as long as each round raises the rate and no queue has appeared.
 const RISING_GROWTH: f64 = 1.6;
 /// The factor for such a budget of polls, while the link has a queue now and then. A poll is sent
 /// when its connection has just run empty, so it can miss the queue that the others keep.
-const SLOW_DECLINE: f64 = 0.85;
+const SLOW_DECLINE: f64 = 0.93;
 /// The least factor for a budget of sends. BBR's own probes lengthen the queue for a moment.
 const GENTLE_CUT: f64 = 0.85;
 /// If the first requests pass without any delay of their own, the link is fast, and the budget
@@ -179,7 +179,7 @@ impl PathController {
             bytes: budget / parts as u64,
             turn,
             efficient_request: (budget / requests).clamp(SMALLEST_REQUEST, EFFICIENT_BYTES),
-            connections: ((connections + readers / 2) / readers).max(1),
+            connections: (connections / readers).max(1),
             overdue_after: 2 * self.base.longest_latency(),
             report_interval,
             is_long: self.base.round_trip() >= LONG_PATH,
@@ -280,16 +280,21 @@ impl PathController {
     /// The most that the measured rate justifies as the next budget.
     fn ceiling(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
         let round_trip = self.base.fixed_latency(&outcome.sample) + self.base.target_queue();
-        let is_rising = self.phase == PacingPhase::Startup && outcome.rate() > 1.1 * self.rate;
-        let growth = if is_rising { RISING_GROWTH } else { SLOW_GROWTH };
-        let (round_trips, factor) = match self.direction {
-            Direction::Read if now < self.queue_seen_until && self.phase == PacingPhase::Steady => {
-                (FAST_READ_ROUND_TRIPS, SLOW_DECLINE)
-            }
-            Direction::Read => (FAST_READ_ROUND_TRIPS, growth),
-            Direction::Write => (FAST_WRITE_ROUND_TRIPS, growth),
+        let has_met_queue = now < self.queue_seen_until;
+        let round_trips = match self.direction {
+            Direction::Read => FAST_READ_ROUND_TRIPS,
+            Direction::Write => FAST_WRITE_ROUND_TRIPS,
         };
-        (round_trips * outcome.rate() * round_trip.as_secs_f64()).max(self.budget * factor)
+        let justified = round_trips * outcome.rate() * round_trip.as_secs_f64();
+        let is_rising = self.phase == PacingPhase::Startup && outcome.rate() > 1.1 * self.rate;
+        let factor = match (self.direction, has_met_queue) {
+            (_, false) if is_rising => RISING_GROWTH,
+            (Direction::Read, true) if outcome.in_flight > justified => SLOW_DECLINE,
+            // A budget that is not used up, as at the end of a backlog, is not the queue's cause.
+            (Direction::Read, true) => 1.0,
+            _ => SLOW_GROWTH,
+        };
+        justified.max(self.budget * factor)
     }
 
     /// The budget that the link surely bears, judged by how long it delays one small burst.
