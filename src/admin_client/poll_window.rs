@@ -9,7 +9,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::batch::FeedId;
-use crate::pacing::{Direction, InFlightWindow, PacedTransfer, PathController, SMALLEST_REQUEST};
+use crate::pacing::{
+    Direction, Grant, InFlightWindow, PacedTransfer, PathController, SMALLEST_REQUEST,
+};
 use crate::shard::driver::clock::Clock;
 
 /// The bytes of a reply besides its messages: the headers of the frame and of one record.
@@ -131,7 +133,8 @@ impl Drop for AdmittedPoll<'_> {
         if let Some(report) = window.poll_report(now.mono)
             && controller.handle_report(now.mono, 0, report)
         {
-            window.handle_grant(controller.grant(now.mono, 0));
+            // Only the end of a poll wakes the next one, so polls cannot be spread over time.
+            window.handle_grant(Grant { spread: Duration::ZERO, ..controller.grant(now.mono, 0) });
         }
         self.polls.freed.notify_one();
     }

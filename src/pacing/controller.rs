@@ -34,7 +34,8 @@ const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
 const FAST_READ_ROUND_TRIPS: f64 = 1.9;
 const FAST_WRITE_ROUND_TRIPS: f64 = 3.0;
 const SLOW_GROWTH: f64 = 1.05;
-/// The same during the start, as long as each round raises the rate and no queue has appeared.
+/// During the start, the budget may be this many times the bytes in flight, as long as each round
+/// raises the rate and no queue has appeared.
 const RISING_GROWTH: f64 = 1.6;
 /// The factor for such a budget of polls, while the link has a queue now and then. A poll is sent
 /// when its connection has just run empty, so it can miss the queue that the others keep.
@@ -58,6 +59,8 @@ const FULL_FOR: Duration = Duration::from_secs(3);
 const FULL_FOR_REQUESTS: f64 = 6.0;
 /// A queue counts as recent for this long.
 const QUEUE_MEMORY: Duration = Duration::from_secs(6);
+/// Over a long link with a recent queue, a budget is spread over this many round trips.
+const SPREAD_ROUND_TRIPS: f64 = 1.3;
 /// A smaller reply may arrive in one piece even over a full link.
 const STREAMED_BYTES: f64 = (256 << 10) as f64;
 
@@ -174,15 +177,21 @@ impl PathController {
             PacingPhase::Startup => Duration::ZERO,
             PacingPhase::Steady | PacingPhase::Drain { .. } => SHORTEST_ROUND / 2,
         };
+        let is_long = self.base.round_trip() >= LONG_PATH;
+        let spread = match is_long && now < self.queue_seen_until {
+            true => self.base.round_trip().mul_f64(SPREAD_ROUND_TRIPS),
+            false => Duration::ZERO,
+        };
         Grant {
             round: self.round,
             bytes: budget / parts as u64,
             turn,
             efficient_request: (budget / requests).clamp(SMALLEST_REQUEST, EFFICIENT_BYTES),
+            spread,
             connections: (connections / readers).max(1),
             overdue_after: 2 * self.base.longest_latency(),
             report_interval,
-            is_long: self.base.round_trip() >= LONG_PATH,
+            is_long,
             is_full: now < self.full_until,
             is_link_full: now < self.link_full_until,
         }
@@ -288,7 +297,9 @@ impl PathController {
         let justified = round_trips * outcome.rate() * round_trip.as_secs_f64();
         let is_rising = self.phase == PacingPhase::Startup && outcome.rate() > 1.1 * self.rate;
         let factor = match (self.direction, has_met_queue) {
-            (_, false) if is_rising => RISING_GROWTH,
+            (_, false) if is_rising => {
+                (RISING_GROWTH * outcome.in_flight / self.budget).max(SLOW_GROWTH)
+            }
             (Direction::Read, true) if outcome.in_flight > justified => SLOW_DECLINE,
             // A budget that is not used up, as at the end of a backlog, is not the queue's cause.
             (Direction::Read, true) => 1.0,

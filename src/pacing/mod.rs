@@ -72,6 +72,9 @@ pub(crate) struct Grant {
     pub turn: Option<u32>,
     /// When many feeds compete, they take turns at requests of this size instead of smaller ones.
     pub efficient_request: u64,
+    /// Requests begin one after another, so that `bytes` go out within this time. Requests that
+    /// begin together also end together, and would leave the link idle for a round trip.
+    pub spread: Duration,
     /// The connections over which the shard may read a backlog.
     pub connections: usize,
     /// After this long, a request no longer counts as in flight. Otherwise a partition whose server

@@ -58,6 +58,8 @@ pub(crate) struct InFlightWindow {
     /// What the previous request left of its allowance, because it ended with a whole batch. The
     /// next one may use it, so that the mean size equals the allowance.
     remainder: u64,
+    /// No request begins before this time. See [`Grant::spread`].
+    next_begin_at: Option<Millis>,
     /// The latest [`Grant::turn`] that was used or declined, and the latest reported as over.
     used_turn: u32,
     ended_turn: u32,
@@ -119,6 +121,7 @@ impl InFlightWindow {
             queue: FeedQueue::default(),
             turn_of: None,
             remainder: 0,
+            next_begin_at: None,
             used_turn: 0,
             ended_turn: 0,
             has_asked_for_turn: false,
@@ -173,7 +176,8 @@ impl InFlightWindow {
             return turn != self.used_turn;
         }
         let mean_size = self.in_flight / self.requests.len().max(1) as u64;
-        self.in_flight + mean_size.min(self.grant.bytes) / 4 < self.grant.bytes
+        self.next_begin_at.is_none()
+            && self.in_flight + mean_size.min(self.grant.bytes) / 4 < self.grant.bytes
     }
 
     /// A request goes out. `number` must exceed that of every earlier one.
@@ -191,6 +195,9 @@ impl InFlightWindow {
         if bytes >= BULK_BYTES {
             self.bulk_requests += 1;
             self.note_competitor(feed);
+            let part = (bytes as f64 / self.grant.bytes.max(1) as f64).min(0.5);
+            let at = now.mono + self.grant.spread.mul_f64(part);
+            self.next_begin_at = Some(at).filter(|at| *at > now.mono);
         }
         let request = RequestInFlight {
             bytes,
@@ -272,7 +279,8 @@ impl InFlightWindow {
     /// The next waiting feed, if there is room for it. It must take its turn before the next call.
     pub fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
         self.turn_of = None;
-        while self.poll_timeout().is_some_and(|at| at <= now.mono)
+        self.next_begin_at.take_if(|at| *at <= now.mono);
+        while self.overdue_at().is_some_and(|at| at <= now.mono)
             && let Some(&number) = self.requests.keys().next()
             && let Some(overdue) = self.remove(number)
         {
@@ -284,8 +292,14 @@ impl InFlightWindow {
         self.turn_of
     }
 
-    /// When the oldest request is overdue, if a feed or another shard may be waiting for it.
+    /// When [`InFlightWindow::poll_turn`] may find room although no request has ended.
     pub fn poll_timeout(&self) -> Option<Millis> {
+        let next_begin_at = self.next_begin_at.filter(|_| !self.queue.is_empty());
+        [next_begin_at, self.overdue_at()].into_iter().flatten().min()
+    }
+
+    /// When the oldest request is overdue, if a feed or another shard may be waiting for it.
+    fn overdue_at(&self) -> Option<Millis> {
         let is_awaited = !self.queue.is_empty() || self.used_turn != self.ended_turn;
         let oldest = self.requests.values().next().filter(|_| is_awaited)?;
         // On a full path, a message of many times the grant takes that many times as long.
