@@ -16,7 +16,7 @@ use crate::time::Millis;
 pub(super) const QUEUE_PART: f64 = 0.1;
 const LEAST_QUEUE: Duration = Duration::from_millis(5);
 /// The delay of a send is measured at its end, when its own bytes have lengthened the queue.
-const SEND_QUEUE_PART: f64 = 0.3;
+const SEND_QUEUE_PART: f64 = 0.4;
 /// The queue on a short path. There the queue is usually inside the server, which works more
 /// efficiently with large requests.
 const SHORT_PATH_QUEUE: Duration = Duration::from_millis(50);

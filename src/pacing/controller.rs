@@ -32,7 +32,7 @@ const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
 /// TCP's windows are the limit then, and a budget far ahead of them would flood the link later.
 /// Sends need more, because BBR spreads each of them over time.
 const FAST_READ_ROUND_TRIPS: f64 = 1.9;
-const FAST_WRITE_ROUND_TRIPS: f64 = 3.0;
+const FAST_WRITE_ROUND_TRIPS: f64 = 3.45;
 const SLOW_GROWTH: f64 = 1.05;
 /// During the start, the budget may be this many times the bytes in flight, as long as each round
 /// raises the rate and no queue has appeared.
