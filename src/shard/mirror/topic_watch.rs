@@ -278,7 +278,7 @@ mod tests {
     fn the_lookups_after_a_summary_become_rare_but_never_end() {
         let mut watch = TopicWatch::new(Millis(0));
         let times = [(); 7].map(|()| look_up(&mut watch, topic(0..5, 500)));
-        assert_eq!(times, [0, 200, 1_800, 16_200, 145_800, 385_800, 625_800]);
+        assert_eq!(times, [0, 200, 1_800, 16_200, 116_200, 216_200, 316_200]);
         watch.handle_stream_changed(Millis(700_000));
         assert_eq!(look_up(&mut watch, topic(0..6, 600)), 700_000);
         assert_eq!(look_up(&mut watch, topic(0..7, 700)), 700_200);
