@@ -35,6 +35,7 @@ pub enum Next {
 
 /// [`Next`] for any call, which is reported with [`super::Provisioner::handle_answer`].
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "returned and matched at once, never stored")]
 pub(crate) enum NextCall {
     Ask {
         topic: TopicPlan,

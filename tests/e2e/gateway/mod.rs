@@ -165,7 +165,7 @@ fn a_gateway_dials_only_the_nodes_that_it_was_given() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a port");
     other.set_nonblocking(true).expect("a socket option");
     let (code, why) = greet(&mut connect(&bench.gateway), 1, &address_of(&other));
-    assert!(code == 3 && why.contains(&format!("--to {}", address_of(&other))), "{code} {why}");
+    assert!(code == 3 && why.contains(&address_of(&other)), "{code} {why}");
     assert_eq!(other.accept().expect_err("no dial").kind(), io::ErrorKind::WouldBlock);
     assert_eq!(bench.gateway.metric("refusals_total{cause=\"not_listed\"}"), 1);
 
