@@ -96,8 +96,9 @@ pub(crate) fn run_until_stalled<F: Future + ?Sized>(mut work: Pin<&mut F>) -> Op
     None
 }
 
-/// Runs `work` to its end. Whenever it stalls, `round_trip` gets the calls in flight to each
-/// cluster and must answer them. Sleeps take no time.
+/// Runs `work` to completion, one simulated round trip at a time. Whenever `work` waits for
+/// replies, `round_trip` receives the pending calls, each with its cluster's index, and must answer
+/// them. Sleeps take no time.
 pub(crate) fn run_by_round_trips<T>(
     clusters: &[&QueuedAdmin],
     work: impl Future<Output = T>,

@@ -519,7 +519,8 @@ async fn provision(
                     }
                 }
             };
-            // No request is sent before this write, which serves all upstream lookups in a row.
+            // The records must be on disk before a request goes to the destination. Until then the
+            // save waits for the pending upstream lookups, so that one write covers all of them.
             let is_due = asks_destination || !machine.awaits_first_sights();
             if is_due && machine.records().is_urgent() && source.save_problem.borrow().is_none() {
                 source.save_records(control, machine);

@@ -44,7 +44,8 @@ pub(super) enum HandshakeError {
     Refused(TlsError),
 }
 
-/// The session, which both directions share, and the ciphertext of this value's direction.
+/// The TLS state of one direction of a connection. The reader and the writer share the session, but
+/// each has its own buffer of encrypted bytes.
 struct Encrypted {
     session: Rc<RefCell<Session>>,
     arrived: Vec<u8>,

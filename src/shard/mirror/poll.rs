@@ -255,7 +255,8 @@ impl Poller {
         self.send_poll(parts, ctx, poll, PacedPoll { count, ..paced });
     }
 
-    /// Waits for room on the path from upstream, and limits the poll to its allowance.
+    /// Returns how many messages pacing allows this poll to ask for. Returns `None` if the feed
+    /// has to wait, because too many bytes from upstream are in flight already.
     fn pace(
         &self,
         parts: &Parts,

@@ -218,7 +218,8 @@ fn with_both<T>(
     with_clusters(config, source, work).map_err(|error| error.to_string())
 }
 
-/// What there is to do for the topic with this index, given its lookups on both clusters.
+/// Lists what a rebuild must examine for the source's topic number `index`. `up` and `down`
+/// describe that topic on each cluster, and are `None` where it does not exist.
 fn examinations<'a>(
     wanted: Wanted<'_>,
     index: usize,

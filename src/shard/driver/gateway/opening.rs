@@ -132,7 +132,8 @@ fn no_tls_session(error: HandshakeError) -> Failure {
     }
 }
 
-/// Connects to the node of a hello, and returns the socket address that has accepted.
+/// Connects to the Iggy node that the daemon has named in its handshake. Returns the connection and
+/// the node's resolved address.
 async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, SocketAddr), Failure> {
     let (shard, wanted) = (&connection.shard, &hello.node);
     let Some(node) = shard.options().nodes.iter().find(|node| same_address(node, wanted)) else {
