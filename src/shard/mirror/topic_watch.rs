@@ -279,10 +279,10 @@ mod tests {
         let mut watch = TopicWatch::new(Millis(0));
         let times = [(); 7].map(|()| look_up(&mut watch, topic(0..5, 500)));
         assert_eq!(times, [0, 200, 1_800, 16_200, 116_200, 216_200, 316_200]);
-        watch.handle_stream_changed(Millis(700_000));
-        assert_eq!(look_up(&mut watch, topic(0..6, 600)), 700_000);
-        assert_eq!(look_up(&mut watch, topic(0..7, 700)), 700_200);
-        assert_eq!(watch.next_at, Millis(700_250), "two messages make the topic active");
+        watch.handle_stream_changed(Millis(400_000));
+        assert_eq!(look_up(&mut watch, topic(0..6, 600)), 400_000);
+        assert_eq!(look_up(&mut watch, topic(0..7, 700)), 400_200);
+        assert_eq!(watch.next_at, Millis(400_250), "two messages make the topic active");
     }
 
     #[test]
