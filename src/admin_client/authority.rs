@@ -1,6 +1,9 @@
-//! Finds the node of a cluster whose end offset can be trusted: the partition's primary if a
-//! server names it, or else the node with the highest end among a majority. The rules are those of
-//! a running feed, see [`crate::shard::cluster::quorum`] and [`crate::shard::cluster::nodes`].
+//! Finds the node of a cluster that can be trusted for a partition's end offset, since a replica
+//! may lag behind.
+//!
+//! That node is the partition's primary (its leader) if a server names one. Otherwise it is the
+//! node with the highest end offset among a majority of the nodes. A running mirror follows the
+//! same rules, which are in [`crate::shard::cluster::quorum`] and [`crate::shard::cluster::nodes`].
 
 use std::sync::Arc;
 
@@ -13,18 +16,19 @@ use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown};
 use crate::shard::driver::link::into_reply;
 use crate::shard::event::{Place, RequestError};
 
-/// The search for one partition.
+/// The search for the node at which one partition should be read.
 pub(super) struct AuthoritySearch<'a> {
     pub client: &'a AdminClient,
     pub nodes: &'a Nodes,
     pub topic: &'a TopicName,
     pub partition: u32,
-    /// The topic's creation time as a configured address shows it.
+    /// The topic's creation time, as one of the configured addresses reports it. A node that
+    /// reports another time has a different topic of the same name.
     pub created_at: u64,
 }
 
 impl AuthoritySearch<'_> {
-    /// The address of the node to read the partition at.
+    /// Returns the address of the node at which the partition should be read.
     pub async fn run(&self) -> Result<Arc<str>, AdminError> {
         if let Some(primary) = self.primary().await {
             return Ok(primary);
@@ -35,8 +39,8 @@ impl AuthoritySearch<'_> {
         })
     }
 
-    /// Follows redirects from a configured address. The primary must belong to this cluster and
-    /// name itself.
+    /// Finds the partition's primary by following redirects, starting at a configured address. A
+    /// node is accepted only if it belongs to this cluster and names itself as the primary.
     async fn primary(&self) -> Option<Arc<str>> {
         let TopicName { stream, topic } = self.topic.clone();
         let call = Call::Plain(Request::Primary { stream, topic, partition: self.partition });
@@ -55,7 +59,8 @@ impl AuthoritySearch<'_> {
         None
     }
 
-    /// The node with the highest end, once a majority has answered.
+    /// Asks the nodes for their end offsets, and returns the node with the highest. Fails unless a
+    /// majority of the nodes has answered.
     async fn highest(&self) -> Result<Arc<str>, String> {
         let AuthoritySearch { client, nodes, topic, partition, .. } = *self;
         let mut heard = Heard::default();
@@ -81,7 +86,8 @@ impl AuthoritySearch<'_> {
         Err(format!("{topic} partition {partition}: {}", nodes.too_few(heard, &silent)))
     }
 
-    /// Where the partition ends at this node, or why the node has no vote.
+    /// Returns the partition's end offset at this node, or the reason why the node does not count
+    /// towards the majority.
     async fn end_at(&self, node: &Arc<str>) -> Result<u64, String> {
         let unreachable = &self.client.unreachable_nodes;
         let link = self.client.node_link(node);

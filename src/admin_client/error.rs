@@ -1,4 +1,5 @@
-//! Why a request of the admin client has no usable reply.
+//! The error of the admin client. Its methods let callers tell an unavailable cluster from a
+//! refused request or a malformed reply, without reading the error's text.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use crate::iggy_wire::ServerError;
 use crate::shard::event::{ConnError, Failure, RequestError};
 
-/// Its text names the cluster.
+/// A request to a cluster that has failed. The error's message begins with the cluster's key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cluster {cluster}: {cause}")]
 pub(crate) struct AdminError {
@@ -16,10 +17,10 @@ pub(crate) struct AdminError {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AdminErrorCause {
-    /// There is no connection, so the request was not sent.
+    /// The client could not connect, so the request was not sent.
     #[error("{0}")]
     Unreachable(ConnError),
-    /// The request was sent and has failed.
+    /// The request was sent, but it was refused or got no usable reply.
     #[error("{0}")]
     Failed(Failure),
     /// The cluster as a whole cannot be used, for example because too few nodes answer.
@@ -41,7 +42,7 @@ impl AdminError {
         AdminError { cluster: cluster.clone(), cause }
     }
 
-    /// The cluster has sent a reply that cannot be right.
+    /// Creates the error for a reply that is malformed or cannot be correct.
     pub fn malformed(cluster: &Arc<str>, why: impl Display) -> AdminError {
         AdminError::new(cluster, RequestError::Failed(Failure::Malformed(why.to_string())))
     }
@@ -50,12 +51,12 @@ impl AdminError {
         AdminError::malformed(cluster, "a reply of another kind")
     }
 
-    /// How the request has failed, if it was sent.
+    /// Returns how the request failed after it was sent, or `None` if it failed for another reason.
     pub fn failure(&self) -> Option<&Failure> {
         if let AdminErrorCause::Failed(failure) = &self.cause { Some(failure) } else { None }
     }
 
-    /// The server's error, if it has refused the request.
+    /// Returns the server's error code if the server refused the request.
     pub fn refusal(&self) -> Option<ServerError> {
         let Failure::Refused(code) = *self.failure()? else { return None };
         Some(ServerError { code })
@@ -70,7 +71,8 @@ impl AdminError {
             || self.refusal().is_some_and(ServerError::is_too_large)
     }
 
-    /// Whether the cluster does not serve requests now, so that others would fail too.
+    /// Whether the cluster is not serving requests at the moment, so that other requests would fail
+    /// too and a later retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         match self.failure() {
             None | Some(Failure::TimedOut | Failure::Lost) => true,

@@ -1,10 +1,12 @@
-//! The client with which the control thread and the commands ask a cluster about its topics,
-//! groups, offsets and messages.
+//! The client with which the control thread and the subcommands query and change an Iggy cluster:
+//! its topics, consumer groups, offsets and messages. It plays the role of Kafka's admin client.
+//! The shards do not use it to move messages.
 //!
-//! A sequence of requests is an `async fn` over [`ClusterAdmin`], which [`AdminClient`] implements
-//! on real connections and the simulator on its own. Requests that do not depend on each other run
-//! [`side_by_side`] on one connection, so the time for many objects is a few round trips, and not
-//! one round trip for each.
+//! Code that needs a sequence of requests is written as an `async fn` over [`ClusterAdmin`].
+//! [`AdminClient`] implements that trait on real connections, and the simulator has its own
+//! implementation. Independent requests run concurrently on one connection with [`side_by_side`].
+//! Looking up many topics on a distant cluster therefore takes a few round trips, instead of one
+//! for each topic.
 
 mod authority;
 mod error;
@@ -36,7 +38,8 @@ use crate::shard::driver::link::{SharedLink, into_reply};
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::RequestError;
 
-/// The pauses before a request is repeated that a busy server has refused.
+/// The back-off for a request that a busy server refuses: one pause before each retry. After the
+/// last retry, the refusal is returned.
 pub(crate) const BUSY_PAUSES: [Duration; 5] = [
     Duration::from_millis(20),
     Duration::from_millis(50),
@@ -44,34 +47,39 @@ pub(crate) const BUSY_PAUSES: [Duration; 5] = [
     Duration::from_millis(300),
     Duration::from_millis(1000),
 ];
-/// How often a command repeats a request that got no reply, and the pause before it does.
+/// How many times a subcommand retries a request that got no reply, and how long it waits before
+/// each retry.
 const COMMAND_RESENDS: usize = 2;
 const RESEND_PAUSE: Duration = Duration::from_millis(250);
 
-/// One cluster, to which any number of calls can be made at once.
+/// The requests that can be made to one cluster. Any number of calls may be in progress at once.
 pub(crate) trait ClusterAdmin {
     /// The cluster's key in the configuration.
     fn key(&self) -> &Arc<str>;
 
-    /// Sends a call once, over a new connection if there is none.
+    /// Sends a call once, without retries. It connects first if there is no connection.
     async fn attempt(&self, call: &Call) -> Result<Answer, RequestError>;
 
     async fn sleep(&self, time: Duration);
 
-    /// Closes the connections, which ends the memberships in groups.
+    /// Closes the connections. This also makes the client leave any consumer groups that it has
+    /// joined.
     async fn close(&self);
 
-    /// Whether changes of metadata, such as joining a group, are sent one at a time.
+    /// Whether this client sends changes of metadata, such as joining a group, one at a time
+    /// instead of concurrently.
     fn serializes_changes(&self) -> bool {
         false
     }
 
-    /// How often a request is repeated that got no reply.
+    /// How many times a request that got no reply is retried.
     fn resends(&self) -> usize {
         0
     }
 
-    /// Makes attempts until one ends in a way that another would not change, or none is left.
+    /// Calls `attempt` until it succeeds, fails with an error that a retry would not cure, or has
+    /// used up its retries. A busy server is retried after each of `BUSY_PAUSES`, and a missing
+    /// reply up to `resends` times.
     async fn repeat<T>(
         &self,
         attempt: impl AsyncFn() -> Result<T, RequestError>,
@@ -92,17 +100,18 @@ pub(crate) trait ClusterAdmin {
         }
     }
 
-    /// Makes a call that is safe to repeat.
+    /// Makes a call, with retries. The call must be idempotent, because an attempt that got no
+    /// reply may still have taken effect.
     async fn call(&self, call: &Call) -> Result<Answer, AdminError> {
         self.repeat(async || self.attempt(call).await).await
     }
 
-    /// Makes a plain request that is safe to repeat.
+    /// Like `call`, for an idempotent `Request` of the kind that the shards also send.
     async fn ask(&self, request: Request) -> Result<Reply, AdminError> {
         self.call(&Call::Plain(request)).await.map(into_reply)
     }
 
-    /// `None` if the topic or its stream does not exist.
+    /// Looks up a topic. Returns `None` if the topic or its stream does not exist.
     async fn topic(&self, name: &TopicName) -> Result<Option<TopicInfo>, AdminError> {
         let TopicName { stream, topic } = name.clone();
         match self.ask(Request::Topic { stream, topic }).await {
@@ -113,7 +122,8 @@ pub(crate) trait ClusterAdmin {
         }
     }
 
-    /// A missing topic has no groups, or is refused as not found.
+    /// Lists the consumer groups of a topic. For a topic that does not exist, the server returns
+    /// either an empty list or a "not found" error, so callers must expect both.
     async fn groups(&self, name: &TopicName) -> Result<Vec<GroupInfo>, AdminError> {
         let TopicName { stream, topic } = name.clone();
         match self.call(&Call::Groups { stream, topic }).await? {
@@ -122,7 +132,7 @@ pub(crate) trait ClusterAdmin {
         }
     }
 
-    /// The offset that a consumer has stored in a partition, if any.
+    /// Returns the offset that a consumer or a consumer group has stored for a partition, if any.
     async fn offset(
         &self,
         name: &TopicName,
@@ -137,32 +147,36 @@ pub(crate) trait ClusterAdmin {
     }
 }
 
-/// The connections to one cluster, which are opened on demand.
+/// A client for one real cluster. It opens its connections when they are first needed.
 pub(crate) struct AdminClient {
     plan: Arc<ClusterPlan>,
     resolver: Rc<Resolver>,
     resends: usize,
-    /// To a configured address. Only those are trusted for a topic's identity.
+    /// The main connection, which goes to one of the configured addresses. Only those addresses are
+    /// trusted to say which topic a name refers to.
     link: Rc<SharedLink>,
     other_links: RefCell<BTreeMap<LinkId, Rc<SharedLink>>>,
     nodes: OnceCell<Nodes>,
-    /// The nodes that a search could not reach, with the cause. They are dialled again only after a
-    /// search has failed.
+    /// The nodes that could not be reached while searching for a partition's end, each with the
+    /// error. Later searches skip them, to avoid waiting for the same timeout again. The list is
+    /// cleared when a search fails.
     unreachable_nodes: RefCell<BTreeMap<Arc<str>, String>>,
     poll_window: PollWindow,
 }
 
-/// Names one connection of a client.
+/// Identifies one of a client's connections.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LinkId {
-    /// `None` stands for any configured address.
+    /// The node's address, or `None` for a connection to any of the configured addresses.
     node: Option<Arc<str>>,
-    /// Large polls use further connections to a node. Everything else uses the first.
+    /// The index among the connections to this node. Large polls are spread over several
+    /// connections, and all other requests use connection 0.
     lane: usize,
 }
 
 impl AdminClient {
-    /// A client that reports a lost connection at once, for callers that try again by themselves.
+    /// Creates a client that reports a lost connection at once, for callers that have their own
+    /// retry loop.
     pub fn new(plan: &Arc<ClusterPlan>, resolver: &Rc<Resolver>) -> AdminClient {
         AdminClient {
             plan: plan.clone(),
@@ -176,23 +190,25 @@ impl AdminClient {
         }
     }
 
-    /// A client that repeats a request which got no reply, so that a command outlasts a short
-    /// outage.
+    /// Creates a client that retries a request which got no reply, so that a subcommand survives a
+    /// short outage.
     pub fn for_command(plan: &Arc<ClusterPlan>, resolver: &Rc<Resolver>) -> AdminClient {
         AdminClient { resends: COMMAND_RESENDS, ..AdminClient::new(plan, resolver) }
     }
 
-    /// The connection to a configured address.
+    /// The main connection, which goes to one of the configured addresses.
     pub fn link(&self) -> &Rc<SharedLink> {
         &self.link
     }
 
-    /// Whether a session stays on the server if the process ends without [`ClusterAdmin::close`].
+    /// Whether a session would be left behind on the server if the process ended without calling
+    /// [`ClusterAdmin::close`].
     pub fn needs_logout(&self) -> bool {
         self.link.needs_logout()
     }
 
-    /// The cluster's nodes. If the server will never name them, they are the configured addresses.
+    /// Returns the cluster's nodes, which are requested once and then cached. If the server refuses
+    /// permanently to list them, the configured addresses are taken as the nodes.
     pub async fn nodes(&self) -> Result<&Nodes, AdminError> {
         let read = async || {
             let roster = match self.ask(Request::ClusterMetadata).await {
@@ -207,7 +223,8 @@ impl AdminClient {
         self.nodes.get_or_try_init(read).await
     }
 
-    /// A partition at a node that shows its true end. `info` is the result of the topic's lookup.
+    /// Returns a client for one partition, at a node that has the partition's true end offset and
+    /// is not a lagging replica. `info` is the result of looking up the topic.
     pub async fn partition(
         &self,
         topic: &TopicName,
@@ -218,7 +235,7 @@ impl AdminClient {
         Ok(client.with_sizes_of(info))
     }
 
-    /// Like [`AdminClient::partition`], for a topic of which only the creation time is known.
+    /// Like [`AdminClient::partition`], for a caller that knows only the topic's creation time.
     pub async fn partition_created_at(
         &self,
         topic: &TopicName,
@@ -234,12 +251,13 @@ impl AdminClient {
         Ok(PartitionClient::new(self, node, topic, partition))
     }
 
-    /// A partition at a configured address, whose end may lag behind the true one.
+    /// Returns a client for one partition at one of the configured addresses. That node may be a
+    /// lagging replica, whose end offset is behind the true one.
     pub fn partition_at_any_node(&self, topic: &TopicName, partition: u32) -> PartitionClient<'_> {
         PartitionClient::new(self, None, topic, partition)
     }
 
-    /// The connection that goes only to this node.
+    /// Returns the connection to this particular node, which never fails over to another address.
     pub fn node_link(&self, node: &Arc<str>) -> Rc<SharedLink> {
         self.link_by_id(&LinkId { node: Some(node.clone()), lane: 0 })
     }
@@ -280,14 +298,16 @@ impl ClusterAdmin for AdminClient {
     }
 }
 
-/// Turns a server's refusal into a value, for a caller to which it is an answer like any other.
+/// Moves a server's refusal into the inner `Result`, for a caller that expects refusals and handles
+/// them. All other errors, such as a lost connection, stay in the outer `Result`.
 pub(crate) fn or_refusal<T>(
     result: Result<T, AdminError>,
 ) -> Result<Result<T, ServerError>, AdminError> {
     result.map(Ok).or_else(|error| error.refusal().map(Err).ok_or(error))
 }
 
-/// The result of `work` for each item, in their order. Up to [`MAX_IN_FLIGHT`] run at once.
+/// Runs `work` for each item concurrently, up to [`MAX_IN_FLIGHT`] at a time, and returns the
+/// results in the order of the items.
 pub(crate) async fn side_by_side<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> T,
@@ -295,7 +315,8 @@ pub(crate) async fn side_by_side<I, T>(
     side_by_side_at_most(MAX_IN_FLIGHT, items, work).await
 }
 
-/// Like [`side_by_side`], with another limit. A slow item holds up no other.
+/// Like [`side_by_side`], but runs at most `limit` items at a time. The next item starts as soon as
+/// any other finishes, so a slow item does not hold up the rest.
 pub(crate) async fn side_by_side_at_most<I, T>(
     limit: usize,
     items: impl IntoIterator<Item = I>,
@@ -309,8 +330,9 @@ pub(crate) async fn side_by_side_at_most<I, T>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Like [`side_by_side`], for work that can fail. Once a cluster is unavailable, the items that
-/// have not begun fail with the same error, so that each does not wait for a timeout of its own.
+/// Like [`side_by_side`], for work that can fail. Once an item finds a cluster unavailable, the
+/// items that have not started fail with the same error, instead of each waiting for its own
+/// timeout.
 pub(crate) async fn each_side_by_side<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> Result<T, AdminError>,
@@ -329,8 +351,8 @@ pub(crate) async fn each_side_by_side<I, T>(
     .await
 }
 
-/// Like [`each_side_by_side`], but fails with the error of the first item that has one. No request
-/// is in flight when it returns.
+/// Like [`each_side_by_side`], but returns the first error in the order of the items, if there is
+/// one. It waits for all started items even then, so no request is in flight when it returns.
 pub(crate) async fn try_side_by_side<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> Result<T, AdminError>,

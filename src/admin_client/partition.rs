@@ -1,4 +1,5 @@
-//! The messages of one partition, at the node that was chosen for it.
+//! Reads and writes the messages of one partition for the control thread and the subcommands. All
+//! requests go to the node that `AdminClient` has chosen for the partition.
 #![allow(clippy::disallowed_methods, reason = "polls are timed, and no shard makes them")]
 
 use std::sync::Arc;
@@ -15,14 +16,15 @@ use crate::shard::event::RequestError;
 use crate::shard::rebuild::LARGEST_REPLY;
 use crate::time::UnixMicros;
 
-/// The limit on a reply to a poll of several messages.
+/// The maximum size of the reply to a poll for several messages. A poll for a single message has a
+/// higher limit, so that even the largest message can be read.
 const POLL_LIMIT: u64 = 16 << 20;
-/// The assumed size of a message in a topic whose sizes are not known.
+/// The message size that is assumed for a topic whose mean message size is not known.
 const USUAL_MESSAGE_BYTES: u64 = 1 << 10;
 
 pub(crate) struct PartitionClient<'a> {
     client: &'a AdminClient,
-    /// `None` stands for a configured address.
+    /// The node to which requests are sent, or `None` for any of the configured addresses.
     node: Option<Arc<str>>,
     topic: TopicName,
     partition: u32,
@@ -47,12 +49,13 @@ impl<'a> PartitionClient<'a> {
         PartitionClient { message_bytes: mean.unwrap_or(self.message_bytes), ..self }
     }
 
-    /// The key of the partition's cluster.
+    /// The key that the partition's cluster has in the configuration.
     pub fn cluster(&self) -> &Arc<str> {
         self.client.key()
     }
 
-    /// The size that the reply to a poll should have on the path to this cluster.
+    /// How many bytes of messages one poll should ask for, given the measured bandwidth and round
+    /// trip to this cluster.
     pub fn poll_bytes(&self) -> u64 {
         self.client.poll_window.poll_bytes()
     }
@@ -61,7 +64,8 @@ impl<'a> PartitionClient<'a> {
         self.poll_expecting(from, count, self.message_bytes.saturating_mul(count.into())).await
     }
 
-    /// Like [`PartitionClient::poll`], for a caller that knows better how large the messages are.
+    /// Like [`PartitionClient::poll`], for a caller that has a better estimate of the reply's size
+    /// than the topic's mean gives. `bytes` is that estimate.
     pub async fn poll_expecting(
         &self,
         from: PollFrom,
@@ -73,7 +77,8 @@ impl<'a> PartitionClient<'a> {
         self.client.repeat(attempt).await.and_then(|reply| self.polled(reply))
     }
 
-    /// Polls once with this reply limit, for a caller that decides about repeats by itself.
+    /// Polls once, without retries, and accepts a reply of at most `limit` bytes. This is for a
+    /// caller that has its own retry policy.
     pub async fn poll_once(
         &self,
         from: PollFrom,
@@ -85,7 +90,8 @@ impl<'a> PartitionClient<'a> {
         self.polled(reply.map_err(|error| AdminError::new(self.cluster(), error))?)
     }
 
-    /// The records of a reply, whose framing is checked.
+    /// Splits a poll's reply into its records. Their framing is validated, but their checksums are
+    /// not.
     pub fn records(&self, polled: &Polled) -> Result<Vec<Record>, AdminError> {
         let PartitionClient { topic, partition, .. } = self;
         polled.scan(Verify::FramingOnly).map_err(|why| {
@@ -93,20 +99,21 @@ impl<'a> PartitionClient<'a> {
         })
     }
 
-    /// The offset of the first message, or the end of a log that has none.
+    /// Returns the offset of the oldest retained message, or the end offset if the partition is
+    /// empty.
     pub async fn log_start(&self) -> Result<u64, AdminError> {
         let first = self.poll(PollFrom::First, 1).await?;
         let start = self.records(&first)?.first().map(Record::first_offset);
         Ok(start.unwrap_or_else(|| end_of_empty_reply(&first)))
     }
 
-    /// The offset of the next append.
+    /// Returns the end offset, which is the offset that the next appended message will get.
     pub async fn log_end(&self) -> Result<u64, AdminError> {
         let last = self.poll(PollFrom::Last, 1).await?;
         Ok(end_of_last_poll(&last, &self.records(&last)?))
     }
 
-    /// The record with the first message from `from` on, if there is one.
+    /// Returns the record that contains the first message at or after `from`, if there is one.
     pub async fn message_at(&self, from: PollFrom) -> Result<Option<Record>, AdminError> {
         Ok(self.records(&self.poll(from, 1).await?)?.into_iter().next())
     }
@@ -122,7 +129,9 @@ impl<'a> PartitionClient<'a> {
         }
     }
 
-    /// Sends a batch. Only a send that was not accepted is repeated.
+    /// Appends a batch to the partition. The send is retried only if the server says that it did
+    /// not accept it. After any other failure the batch may have been appended, and a retry could
+    /// duplicate it.
     pub async fn send(&self, record: Relay) -> Result<(), AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
         let to = SendTo::Partition(self.partition);

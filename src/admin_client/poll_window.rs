@@ -1,7 +1,10 @@
-//! Paces the polls of one client, as the daemon paces those of its feeds ([`crate::pacing`]).
+//! Limits the bytes that the polls of one admin client have in flight, so that a command such as
+//! `verify` fills a fast link but does not flood a slow one. It uses the same controller as the
+//! daemon's feeds ([`crate::pacing`]).
 //!
-//! The budget decides how large a poll is, how many are in flight, and how many connections carry
-//! them. A poll that is larger than the budget goes alone.
+//! The controller's budget determines how large a poll is, how many polls are in flight, and how
+//! many connections carry them. A poll that is larger than the whole budget is sent when no other
+//! is in flight.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -14,19 +17,22 @@ use crate::pacing::{
 };
 use crate::shard::driver::clock::Clock;
 
-/// The bytes of a reply besides its messages: the headers of the frame and of one record.
+/// The bytes that a reply contains in addition to its messages: the headers of the frame and of one
+/// record.
 const REPLY_OVERHEAD: u64 = 528;
-/// The largest reply that is worth asking for.
+/// The upper limit on the recommended size of a poll, however large the budget is.
 const MAX_POLL_BYTES: u64 = 4 << 20;
-/// The most connections to one node. Each costs a login.
+/// The maximum number of connections (lanes) to one node. It is small because each needs a login.
 const MAX_LANES: usize = 8;
-/// The polls wait in a queue of their own, so the window sees them as one feed.
+/// `InFlightWindow` shares its budget among feeds. The polls here wait in their own queue, so they
+/// are all presented to it as a single feed.
 const ONLY_FEED: FeedId = FeedId(0);
 
 pub(super) struct PollWindow {
     clock: Clock,
     paced: RefCell<PacedPolls>,
-    /// Held by the poll that is admitted next, so that polls keep their order.
+    /// The poll that is next in line holds this semaphore while it waits for room, so that polls
+    /// are admitted in the order of their arrival.
     turn: Semaphore,
     freed: Notify,
 }
@@ -35,11 +41,11 @@ struct PacedPolls {
     controller: PathController,
     window: InFlightWindow,
     last_number: u64,
-    /// The expected bytes of the polls in flight on each connection.
+    /// For each connection, the expected size of the replies to the polls that are in flight on it.
     lanes: [u64; MAX_LANES],
 }
 
-/// A poll's share of the budget, until it is dropped.
+/// A poll's reservation in the budget. Dropping it releases the reservation.
 pub(super) struct AdmittedPoll<'a> {
     polls: &'a PollWindow,
     number: u64,
@@ -62,7 +68,7 @@ impl PollWindow {
         }
     }
 
-    /// The size that the messages of one reply should have.
+    /// How many bytes of messages one poll should ask for under the current budget.
     pub fn poll_bytes(&self) -> u64 {
         self.paced.borrow().allowance().min(MAX_POLL_BYTES)
     }
@@ -104,7 +110,8 @@ impl PacedPolls {
         self.window.allowance(self.connections())
     }
 
-    /// Only a large poll is worth a login for a connection of its own.
+    /// Chooses the least loaded connection for a poll. A small poll always uses the first
+    /// connection, because it is not worth the login that a further connection needs.
     fn lane_for(&self, bytes: u64) -> usize {
         let lanes = if bytes < SMALLEST_REQUEST / 2 { 1 } else { self.connections() };
         (0..lanes).min_by_key(|lane| self.lanes[*lane]).unwrap_or(0)
@@ -112,12 +119,13 @@ impl PacedPolls {
 }
 
 impl AdmittedPoll<'_> {
-    /// The connection that the poll is sent on.
+    /// The index of the connection on which the poll must be sent.
     pub fn lane(&self) -> usize {
         self.lane
     }
 
-    /// The reply has arrived. Its first byte came `delay` after the poll was sent.
+    /// Records that the reply has arrived, and releases the reservation. `delay` is the time from
+    /// sending the poll until the first byte of its reply.
     pub fn handle_reply(mut self, delay: Duration) {
         self.polls.paced.borrow_mut().window.handle_delay(self.number, delay);
         self.has_succeeded = true;
@@ -133,7 +141,8 @@ impl Drop for AdmittedPoll<'_> {
         if let Some(report) = window.poll_report(now.mono)
             && controller.handle_report(now.mono, 0, report)
         {
-            // Only the end of a poll wakes the next one, so polls cannot be spread over time.
+            // Pacing in time is turned off. A waiting poll is woken only when another poll ends,
+            // and there is no timer that could release it later.
             window.handle_grant(Grant { spread: Duration::ZERO, ..controller.grant(now.mono, 0) });
         }
         self.polls.freed.notify_one();

@@ -1,5 +1,6 @@
-//! A cluster for tests and the simulator: calls wait in a queue until the host answers them, and
-//! the host polls the code under test by hand.
+//! A `ClusterAdmin` without a network, for unit tests and the simulator. Each call waits in a queue
+//! until the test answers it. The test also polls the future under test itself, so it controls the
+//! order of all events.
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -84,7 +85,8 @@ impl Wake for Woken {
     }
 }
 
-/// Polls `work` until it has ended, or waits for the host.
+/// Polls `work` until it finishes or can make no progress without the test. Returns `None` in the
+/// second case.
 pub(crate) fn run_until_stalled<F: Future + ?Sized>(mut work: Pin<&mut F>) -> Option<F::Output> {
     let woken = Arc::new(Woken(AtomicBool::new(true)));
     let waker = Waker::from(woken.clone());

@@ -1,10 +1,11 @@
-//! What the threads of a gateway count, for its metrics, its limits and its liveness.
+//! The counters that the threads of a gateway share. They supply the metrics, enforce
+//! `--max-connections`, and let `/livez` detect a thread that is stuck.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::handshake::Refusal;
 
-/// A number that any thread may read or change.
+/// An atomic counter or gauge, which any thread may read or change.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
@@ -13,7 +14,7 @@ impl Counter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Returns the new value.
+    /// Adds `amount`, and returns the new value.
     pub fn add(&self, amount: usize) -> u64 {
         self.0.fetch_add(amount as u64, Ordering::Relaxed) + amount as u64
     }
@@ -27,16 +28,18 @@ impl Counter {
     }
 }
 
-/// Why a gateway has reset a connection that both of its peers wanted to keep.
+/// Why a gateway has reset a connection although neither the daemon nor the node had ended it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResetCause {
-    /// No login was accepted within `--login-timeout`.
+    /// Iggy did not accept a login on this connection within `--login-timeout`.
     LoginTimeout,
-    /// Newer connections needed its place, or `--max-connections` was reached during its login.
+    /// The gateway had no room for the connection: too many others were waiting for a login or for
+    /// a thread, or `--max-connections` was reached while this one logged in.
     Crowded,
-    /// The client sent a damaged block, or one that needs a login.
+    /// The client sent a damaged block, or sent something that is only allowed after a login.
     BadInput,
-    /// The thread did not run for so long that the daemon may have given up its requests.
+    /// The gateway's thread did not run for so long that the daemon may have timed out its
+    /// requests, which must then not reach the node.
     Stalled,
 }
 
@@ -44,7 +47,7 @@ impl ResetCause {
     pub const ALL: [ResetCause; 4] =
         [ResetCause::LoginTimeout, ResetCause::Crowded, ResetCause::BadInput, ResetCause::Stalled];
 
-    /// The label in metrics and logs.
+    /// The name of this cause in metric labels and log lines.
     pub fn as_str(self) -> &'static str {
         match self {
             ResetCause::LoginTimeout => "login_timeout",
@@ -55,12 +58,13 @@ impl ResetCause {
     }
 }
 
-/// The bytes of one direction.
+/// The traffic in one direction, counted both uncompressed and compressed.
 #[derive(Debug, Default)]
 pub(crate) struct ByteCounters {
-    /// Between the gateway and the nodes.
+    /// The uncompressed bytes, which travel between the gateway and the nodes.
     pub original: Counter,
-    /// Between the gateway and the daemons, without TLS and TCP.
+    /// The bytes of the blocks that travel between the gateway and the daemons, not counting the
+    /// overhead of TLS and TCP.
     pub packed: Counter,
 }
 
@@ -68,12 +72,12 @@ pub(crate) struct ByteCounters {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct ShardCounters {
-    /// Open connections from daemons, whether or not they are logged in.
+    /// The number of open connections from daemons, whether or not they have logged in.
     pub connections: Counter,
     pub requests: ByteCounters,
     pub replies: ByteCounters,
     pub packing_micros: Counter,
-    /// The milliseconds from the gateway's start to the latest turn of the thread's timer.
+    /// When the thread's timer last fired, in milliseconds since the gateway started.
     pub ticked_at: Counter,
     refusals: [Counter; Refusal::ALL.len()],
     resets: [Counter; ResetCause::ALL.len()],
@@ -89,10 +93,10 @@ impl ShardCounters {
     }
 }
 
-/// The counters of a gateway.
+/// All counters of a gateway: those of the whole process, and one set for each thread.
 #[derive(Debug)]
 pub(crate) struct GatewayCounters {
-    /// The connections that count towards `max_connections`.
+    /// The number of connections that have logged in. Only these count towards `max_connections`.
     pub logged_in: Counter,
     pub max_connections: u64,
     pub shards: Vec<ShardCounters>,
@@ -104,7 +108,7 @@ impl GatewayCounters {
         GatewayCounters { logged_in: Counter::default(), max_connections, shards }
     }
 
-    /// One counter, added up over the threads.
+    /// Returns the sum over all threads of the counter that `counter` selects.
     pub fn sum(&self, counter: impl Fn(&ShardCounters) -> &Counter) -> u64 {
         self.shards.iter().map(|shard| counter(shard).value()).sum()
     }

@@ -1,16 +1,20 @@
-//! Decides which requests of one connection a gateway passes on to the node.
+//! Decides which requests of one connection a gateway forwards to the Iggy node.
 //!
-//! The gateway holds no login of its own, so it learns from Iggy's replies whether a client is a
-//! stranger. Until a login is accepted, a client may send only small frames, one at a time. While
-//! the gateway stops, no further request begins, so each is either answered or never reaches Iggy.
+//! A gateway has no credentials and authenticates nobody. Instead, it watches Iggy's replies to
+//! learn whether the client has logged in. Until then the client is called a *stranger*, and may
+//! send only small frames, one at a time, so that it cannot make the gateway use much memory.
+//!
+//! While the gateway shuts down, it completes the request that it is forwarding and starts no
+//! other. Each request is therefore either answered or never reaches Iggy.
 
 use super::codec::{Direction, Frame, FrameTracker, MAX_BLOCK_LEN};
 
-/// The largest frame and the largest block before a login is accepted. A login with the longest
-/// name and password has about a quarter of this.
+/// The maximum size of a frame, and of an unpacked block, before Iggy has accepted a login. A login
+/// request with the longest possible name and password takes about a quarter of this.
 pub(crate) const MAX_STRANGER_BYTES: usize = 4096;
 
-/// What a client has done that needs a login.
+/// The error for a client that has not logged in, and has sent something that is only allowed after
+/// a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NeedsLogin {
     #[error("a frame of {0} bytes before a login, expected at most {MAX_STRANGER_BYTES}")]
@@ -21,15 +25,17 @@ pub(crate) enum NeedsLogin {
     NotIggy,
 }
 
-/// Follows both directions of one connection.
+/// Watches the requests and replies of one connection, to know whether the client has logged in and
+/// whether any request still waits for its reply.
 #[derive(Debug)]
 pub(crate) struct RequestGate {
     requests: FrameTracker,
     replies: FrameTracker,
-    /// The latest request before the login was accepted.
+    /// The most recent request that was sent before a login was accepted. Each reply is compared
+    /// with it, to recognize a successful login.
     last_request: Option<Frame>,
     is_logged_in: bool,
-    /// Requests that have begun and have no complete reply.
+    /// The number of requests that have begun to pass, and whose reply is not complete yet.
     unanswered: u64,
 }
 
@@ -48,23 +54,25 @@ impl RequestGate {
         self.is_logged_in
     }
 
-    /// The most original bytes that the client's next block may have.
+    /// The maximum unpacked size of the client's next block.
     pub fn max_block_len(&self) -> usize {
         if self.is_logged_in { MAX_BLOCK_LEN } else { MAX_STRANGER_BYTES }
     }
 
-    /// Whether every request has its reply.
+    /// Whether every request has received its complete reply.
     pub fn is_idle(&self) -> bool {
         self.unanswered == 0 && self.replies.is_between_frames()
     }
 
-    /// Whether the rest of a reply is still to come.
+    /// Whether the node has sent only a part of a reply so far.
     pub fn is_within_reply(&self) -> bool {
         !self.replies.is_between_frames()
     }
 
-    /// Takes the client's next bytes, and returns how many of them go to the node. They are fewer
-    /// only if the gateway `is_stopping`, which must then hold for every later call.
+    /// Examines the next bytes from the client, and returns how many of them may be forwarded to
+    /// the node. That is all of them, unless `is_stopping` is set: then the bytes from the start of
+    /// the next request on are withheld. Once `is_stopping` was set, it must be set in every later
+    /// call.
     pub fn admit(&mut self, bytes: &[u8], is_stopping: bool) -> Result<usize, NeedsLogin> {
         let mut admitted = 0;
         while admitted < bytes.len() {
@@ -72,7 +80,10 @@ impl RequestGate {
                 if is_stopping {
                     break;
                 }
-                // Otherwise the reply to a read with the same number could pass for a bind's.
+                // A stranger may not pipeline requests. The reply to a bind, which counts as a
+                // login, looks like the reply to any read. A stranger could otherwise send a read
+                // and a bind with the same request number, and pass the read's reply off as a
+                // successful login.
                 if !self.is_logged_in && self.unanswered > 0 {
                     return Err(NeedsLogin::Pipelined);
                 }
@@ -93,7 +104,8 @@ impl RequestGate {
         Ok(admitted)
     }
 
-    /// Takes the node's next bytes.
+    /// Examines the next bytes from the node, to count complete replies and to notice an accepted
+    /// login.
     pub fn observe_replies(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             bytes = &bytes[self.replies.advance(bytes)..];

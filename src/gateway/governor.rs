@@ -1,74 +1,83 @@
-//! Chooses the [`Effort`] for one direction of a connection, from what its blocks have cost.
+//! Adapts the compression level ([`Effort`]) of one direction of a connection to its bottleneck.
 //!
-//! The effort rises while packed bytes wait for the link and the thread has time to spare. It
-//! returns to the default when they do not wait. It falls below the default when the data does not
-//! shrink, or when packing occupies the thread and a lower effort proves to move more bytes. Even
-//! on a fast link the default is worth its time, because traffic is often billed by the byte.
+//! If compressed blocks queue up for the link and the thread has CPU time to spare, the effort
+//! rises. When they no longer queue up, it returns to the default. It falls below the default in
+//! two cases: the data does not compress, or compression keeps the thread busy and a trial shows
+//! that a lower effort gives more throughput.
+//!
+//! A fast link alone is no reason to stop compressing, because traffic is often billed by the byte.
 
 use std::time::Duration;
 
 use super::codec::Effort;
 
-/// A decision needs this much time, and this many original bytes.
+/// The effort is reconsidered once per period. A period ends when it has lasted for `PERIOD` and at
+/// least `PERIOD_BYTES` of uncompressed data have passed.
 const PERIOD: Duration = Duration::from_millis(100);
 const PERIOD_BYTES: usize = 512 << 10;
-/// The periods after which a lower effort than the default is given up, or is tried again.
+/// A decision for or against an effort below the default stands for this many periods. After that
+/// it is tested again, because the data or the load may have changed.
 const RETRY_PERIODS: u32 = 20;
 
-/// Below this share of the thread's time in packing, there is room for the next effort, which
-/// takes about three times as long.
+/// If packing takes less than this fraction of the thread's time, the thread can afford the next
+/// higher effort, which takes about three times as long.
 const SPARE: f64 = 0.15;
-/// Above this share, packing delays the thread's other work.
+/// If packing takes more than this fraction of the thread's time, it delays the thread's other
+/// work.
 const OCCUPIED: f64 = 0.6;
-/// A lower effort must move this many times the bytes to be kept.
+/// A lower effort is kept after its trial only if it multiplies the throughput by at least this
+/// factor.
 const WORTHWHILE_GAIN: f64 = 1.1;
-/// Compression that leaves more than this part of the bytes is not worth its time.
+/// If the packed size is more than this fraction of the original size, zstd is not worth its time.
 const INCOMPRESSIBLE: f64 = 0.95;
-/// The same for the columns alone, which take very little time.
+/// If the packed size is more than this fraction of the original size, even splitting the data into
+/// columns is given up. The threshold is higher because splitting takes very little time.
 const UNSTRUCTURED: f64 = 0.995;
 
-/// What is known after some blocks were packed.
+/// The measurements that a writer reports each time it has packed some blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PackingSample {
-    /// On any steady clock.
+    /// The current time on a monotonic clock, whose origin does not matter.
     pub now: Duration,
     /// The time that this thread has spent packing so far, for all of its connections.
     pub thread_packing_time: Duration,
     pub original_bytes: usize,
     pub packed_bytes: usize,
-    /// The socket had not sent the earlier blocks when these were ready.
+    /// Whether the socket still had unsent bytes of earlier blocks when these blocks were ready.
     pub is_link_behind: bool,
 }
 
-/// The sums of the samples since the last decision.
+/// The totals of the samples that were recorded since the last decision.
 #[derive(Clone, Copy, Debug)]
 struct Period {
     began_at: Duration,
     packing_time_before: Duration,
     original_bytes: usize,
     packed_bytes: usize,
-    /// The original bytes of the blocks that had to wait for the link.
+    /// The uncompressed size of the blocks that had to wait for the link.
     waiting_bytes: usize,
 }
 
-/// What a period has measured.
+/// The rates and ratios of a finished period, from which the next effort is chosen.
 struct Load {
     bytes_per_second: f64,
-    /// Packed bytes for each original byte.
+    /// The packed size divided by the original size.
     ratio: f64,
-    /// The part of the thread's time that went into packing.
+    /// The fraction of the thread's time that was spent packing.
     packing_share: f64,
     is_link_limited: bool,
 }
 
-/// The effort of one direction of a connection.
+/// Chooses the effort for one direction of a connection, from the samples that it is given.
 #[derive(Debug, Default)]
 pub(crate) struct EffortGovernor {
     effort: Effort,
     period: Option<Period>,
-    /// The rate before the effort was lowered to save time, during the period that tests it.
+    /// While a lower effort is on trial, this is the throughput in bytes per second that was
+    /// measured before the trial.
     rate_to_beat: Option<f64>,
-    /// The periods for which the last choice between the default and less still stands.
+    /// For how many more periods the last decision for or against an effort below the default
+    /// stands.
     settled_for: u32,
 }
 
@@ -134,7 +143,8 @@ impl EffortGovernor {
     }
 }
 
-/// The step above or below, or the same one at an end of the ladder.
+/// Returns the effort that is `steps` levels above `effort`, or below it if `steps` is negative. If
+/// there is no such level, returns `effort` itself.
 fn neighbour(effort: Effort, steps: isize) -> Effort {
     let index = Effort::LADDER.iter().position(|step| *step == effort);
     let found = index.and_then(|index| Effort::LADDER.get(index.checked_add_signed(steps)?));

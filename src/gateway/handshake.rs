@@ -1,4 +1,5 @@
-//! The two messages that open a connection to a gateway: the daemon's hello, and the answer.
+//! The two messages that open a connection to a gateway. The daemon sends a hello that names an
+//! Iggy node, and the gateway answers whether it could connect to that node.
 //!
 //! ```text
 //! both     "TIDEGATE" | version:2 | length of the body:2 | body
@@ -6,62 +7,70 @@
 //! answer   code:1 | text: the node's socket address for code 0, else the cause of the refusal
 //! ```
 //!
-//! Numbers are little-endian. The version covers the blocks that follow, too. The prefix and a
-//! refusal keep their layout in every version, so that any two releases can report a mismatch.
+//! The number after a colon is the size of a field in bytes, and integers are little-endian. The
+//! version also applies to the blocks that follow the handshake. The 12 bytes before the body, and
+//! the body of a refusal, keep their layout in every version. Any two releases can therefore tell
+//! the operator that their versions do not match.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::iggy_wire::frame::HEADER_LEN;
 
-/// The version of the handshake and of the blocks.
+/// The version of the protocol, which covers both the handshake and the format of the blocks.
 pub(crate) const VERSION: u16 = 1;
-/// The length of what precedes a body.
+/// The length of the prefix before a body: the magic bytes, the version and the body's length.
 pub(crate) const PREFIX_LEN: usize = 12;
 
 const MAGIC: &[u8; 8] = b"TIDEGATE";
-/// The longest body.
+/// The maximum length of the body of a hello or an answer.
 const MAX_BODY: usize = 1024;
-/// A hello is padded to the length of Iggy's header. An Iggy server that is mistaken for a gateway
-/// then closes the connection at once, instead of waiting for the rest of a header.
+/// A hello is padded to the length of an Iggy frame header. If the operator has configured an Iggy
+/// server as the gateway by mistake, that server then closes the connection at once, instead of
+/// waiting for the rest of a header.
 const MIN_HELLO_BODY: usize = HEADER_LEN - PREFIX_LEN;
 
-/// A daemon asks to be connected to a node.
+/// The daemon's first message, which asks the gateway to connect it to an Iggy node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// `host:port`, as the daemon's configuration or the cluster's roster has it.
+    /// The node's `host:port`, as the daemon's configuration or the cluster's list of nodes gives
+    /// it.
     pub node: String,
-    /// The time within which the daemon needs the result of the dial.
+    /// How long the gateway may try to connect to the node before it must answer.
     pub dial_timeout: Duration,
 }
 
-/// What the gateway has done about a hello.
+/// The gateway's reply to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// The node has accepted a connection at this socket address. Blocks follow.
+    /// The gateway has connected to the node at this socket address. From here on, both sides send
+    /// blocks.
     Connected(SocketAddr),
-    /// With the cause and its remedy, for the operator. The gateway closes the connection.
+    /// The gateway refuses, and then closes the connection. The text tells the operator the cause
+    /// and the remedy.
     Refused(Refusal, String),
 }
 
-/// Why a gateway does not connect a daemon. The numbers are the codes of the answer.
+/// Why a gateway refuses to connect a daemon to a node. Each value is the code that the answer
+/// carries on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The hello is malformed or of another version. An unknown code is read as this one.
+    /// The hello is malformed or has another protocol version. A daemon also uses this variant for
+    /// a code that it does not know.
     Protocol = 1,
-    /// The gateway serves TLS, and the hello came in plain.
+    /// The gateway requires TLS, but the daemon sent its hello unencrypted.
     NeedsTls = 2,
-    /// The node is not among the addresses of `--to`.
+    /// The node is not among the gateway's `--to` addresses, which are the only ones it may dial.
     NotListed = 3,
-    /// The gateway has `--max-connections`, or is stopping.
+    /// The gateway already has as many logged-in connections as `--max-connections` allows.
     Busy = 4,
-    /// The dial has failed.
+    /// The gateway could not resolve the node's name, or could not connect to the node.
     NodeUnreachable = 5,
     /// TLS between the gateway and the node has failed in a way that the operator must correct.
     NodeTls = 6,
 }
 
-/// Why bytes are not a hello or an answer.
+/// Why the received bytes are not a valid hello or answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeFault {
     #[error("the bytes are not a handshake of `tidegate gateway`")]
@@ -77,7 +86,7 @@ pub(crate) enum HandshakeFault {
     Malformed,
 }
 
-/// What precedes the body of a hello or an answer.
+/// The fixed-size start of a hello or an answer, which tells the reader how long the body is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Prefix {
     version: u16,
@@ -123,7 +132,7 @@ impl Hello {
             let (len, rest) = rest.split_first_chunk()?;
             let node = str::from_utf8(rest.get(..usize::from(u16::from_le_bytes(*len)))?).ok()?;
             let dial_timeout = Duration::from_millis(u32::from_le_bytes(*millis).into());
-            // The address is quoted in logs.
+            // The address is quoted in logs, so it must not contain control characters.
             let is_printable = !node.contains(char::is_control);
             is_printable.then(|| Hello { node: node.to_owned(), dial_timeout })
         };
@@ -132,7 +141,7 @@ impl Hello {
 }
 
 impl Answer {
-    /// A text that does not fit the body is cut.
+    /// Encodes the answer. The text of a refusal is truncated if it does not fit into the body.
     pub fn encode(&self) -> Vec<u8> {
         let (code, text) = match self {
             Answer::Connected(peer) => (0, peer.to_string()),
@@ -144,7 +153,7 @@ impl Answer {
 
     pub fn parse(prefix: Prefix, body: &[u8]) -> Result<Answer, HandshakeFault> {
         let (&code, text) = body.split_first().ok_or(HandshakeFault::Malformed)?;
-        // The text reaches terminals, through the daemon's status.
+        // The daemon's status shows this text on terminals, so control characters become spaces.
         let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
         if code == 0 {
             prefix.require_our_version()?;
@@ -156,7 +165,7 @@ impl Answer {
 }
 
 impl Refusal {
-    /// In the order of their codes.
+    /// Every refusal, in the order of the codes.
     pub const ALL: [Refusal; 6] = [
         Refusal::Protocol,
         Refusal::NeedsTls,
@@ -166,7 +175,7 @@ impl Refusal {
         Refusal::NodeTls,
     ];
 
-    /// The label in metrics and logs.
+    /// The name of this refusal in metric labels and log lines.
     pub fn as_str(self) -> &'static str {
         match self {
             Refusal::Protocol => "protocol",

@@ -1,11 +1,13 @@
-//! The header of a block, and the ways in which a block can be damaged.
+//! Reads and writes the header of a block, and defines the errors for a damaged block.
 //!
 //! ```text
 //! 0 encoding:1 | 1 packed_len:3 | 4 original_len:4 | 8 hash:8 | 16 body of packed_len bytes
 //! ```
 //!
-//! Numbers are little-endian. The hash is XXH3-64 of the original bytes. The body of encoding 0 is
-//! the original bytes, and that of encoding 1 is [columns](super::columns), which must be shorter.
+//! Each field is shown with its offset and its size in bytes, and integers are little-endian. The
+//! hash is the XXH3-64 of the original bytes, so the receiver can verify what it has unpacked. With
+//! encoding 0, the body is the original bytes. With encoding 1, it consists of
+//! [columns](super::columns), and must be shorter than the original bytes.
 
 use twox_hash::XxHash3_64;
 
@@ -13,7 +15,8 @@ use super::record::{u32_at, u64_at};
 
 /// The length of every block's header.
 pub(crate) const BLOCK_HEADER_LEN: usize = 16;
-/// The most original bytes in one block. A body is never longer than its original bytes.
+/// The maximum number of original bytes in one block. This also limits the body, which is never
+/// longer than the original bytes.
 pub(crate) const MAX_BLOCK_LEN: usize = 256 << 10;
 
 /// Why a block cannot be unpacked. The stream cannot continue after any of these.
@@ -40,7 +43,7 @@ pub(super) enum Encoding {
     Columns = 1,
 }
 
-/// A header whose lengths are within the limits.
+/// A parsed block header, whose lengths have been checked against the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockHeader {
     pub(super) encoding: Encoding,
@@ -50,7 +53,7 @@ pub(crate) struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// Reads the header at the start of `bytes`. It is `None` while they are too few.
+    /// Parses the header at the start of `bytes`. Returns `None` if the header is not complete yet.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Option<BlockHeader>, UnpackError> {
         let Some(header) = bytes.first_chunk::<BLOCK_HEADER_LEN>() else { return Ok(None) };
         let packed = (u32_at(header, 0) >> 8) as usize;
@@ -75,19 +78,20 @@ impl BlockHeader {
         self.packed_len
     }
 
-    /// The number of bytes that unpacking gives.
+    /// The length of the block's data after it has been unpacked.
     pub(crate) fn original_len(&self) -> usize {
         self.original_len
     }
 }
 
-/// Appends a block that carries `original` as it is.
+/// Appends an uncompressed block that contains `original`.
 pub(super) fn write_plain(original: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&header(Encoding::Plain, original.len(), original));
     out.extend_from_slice(original);
 }
 
-/// Appends a block with the body that `write_body` appends, or a plain block if that is no longer.
+/// Appends a block for `original`, whose body `write_body` writes. If that body turns out to be no
+/// shorter than `original`, it is discarded and an uncompressed block is appended instead.
 pub(super) fn write_columns(
     original: &[u8],
     out: &mut Vec<u8>,

@@ -1,8 +1,9 @@
-//! The columns of a block's body, the numbers in them, and their compression.
+//! Defines the columns in the body of a block, and encodes, compresses and decodes them.
 //!
-//! A body has its columns in the order of [`Column`], and leaves out empty ones at its end. Each
-//! begins with a number: four times its length, plus its [`Form`]. Numbers are LEB128, and
-//! differences are zigzag-encoded first, so that small negative ones are short too.
+//! A body contains its columns in the order of [`Column`], and empty columns at its end are
+//! omitted. Each column begins with a number that is four times its uncompressed length plus its
+//! [`Form`]. Numbers are variable-length integers (LEB128). Differences are zigzag-encoded first,
+//! so that small negative values are short too.
 
 use std::ops::{Index, IndexMut};
 
@@ -11,53 +12,65 @@ use zstd::zstd_safe::{self, CCtx, DCtx};
 use super::block::UnpackError;
 use super::effort::Effort;
 
-/// A shorter column is not worth the header of a zstd frame and the time to set up its tables.
+/// A column that is shorter than this is not compressed. The saving would not pay for the header of
+/// a zstd frame, or for the time that zstd takes to set up its tables.
 const MIN_COMPRESSED_LEN: usize = 128;
-/// The level of all columns but the payloads and the user headers, which gain little from more.
+/// The zstd level for all columns except the payloads and the user headers. These columns gain
+/// little from a higher level.
 const FIELD_LEVEL: i32 = 1;
-/// The level of payloads that look random. It takes almost no time, and still finds a payload that
-/// is repeated.
+/// The zstd level for payloads and user headers that look random. It takes almost no time, but
+/// still finds a payload that is repeated.
 const REPEATS_ONLY_LEVEL: i32 = -64;
-/// A column is sampled in so many places, of so many bytes each, to see whether it looks random.
+/// To decide whether a column looks random, `SAMPLE_LEN` bytes are examined at each of
+/// `SAMPLE_PLACES` evenly spaced positions.
 const SAMPLE_PLACES: usize = 16;
 const SAMPLE_LEN: usize = 32;
 
-/// Similar values compress best together. Keeping the payloads apart from the framing also means
-/// that no payload can be chosen to guess a session's number from the compressed size.
+/// The columns of a block. Each is compressed separately, because similar values compress best
+/// together.
+///
+/// This also keeps the payloads apart from the protocol's headers. An attacker who can choose
+/// payloads therefore cannot guess the session number in a header from the compressed size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Column {
-    /// The [`Instruction`]s that put the block together, and the counters of each record.
+    /// The [`Instruction`]s for reassembling the block, and each record's partition, base offset
+    /// and producer fields.
     Layout,
-    /// Protocol headers in groups of eight bytes: a bit mask of the bytes that are not zero, and
-    /// those bytes. A mask of 0 is followed by the number of further groups that are all zero.
+    /// The protocol's headers, which are mostly zeros. Each group of eight bytes is stored as a bit
+    /// mask of its nonzero bytes, followed by those bytes. A mask of 0 is followed by the number of
+    /// further groups that are all zero.
     Framing,
-    /// The payloads, and bytes without a known structure.
+    /// The payloads of the messages, and any bytes whose structure is not known.
     Payloads,
     PayloadLengths,
-    /// For each message, the number of bytes that it has in `Ids`.
+    /// For each message, the number of bytes that its id takes in `Ids`.
     IdLengths,
-    /// The difference of each id from the one before, without its leading zero bytes.
+    /// For each message, the difference between its id and the previous id, without leading zero
+    /// bytes. Ids that count up therefore take one byte each.
     Ids,
-    /// The difference of each message's time from that of the one before it in its instruction.
+    /// For each message, the difference between its timestamp and that of the previous message of
+    /// the same instruction.
     MessageTimes,
     UserHeaderLengths,
-    /// The differences of each record's two times from those of the record before.
+    /// For each record, the differences between its two timestamps and those of the previous
+    /// record.
     RecordTimes,
     UserHeaders,
 }
 
 const COLUMN_COUNT: usize = Column::UserHeaders as usize + 1;
 
-/// What follows the length of a column.
+/// How the data of a column is encoded after the number that gives its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// Its bytes.
+    /// The bytes of the column, unchanged.
     Raw = 0,
-    /// The length of a zstd frame, and that frame.
+    /// The length of a zstd frame, followed by that frame.
     Zstd = 1,
-    /// The one byte that it repeats.
+    /// A single byte, which the whole column repeats.
     Constant = 2,
-    /// Its least byte, and for each byte four bits with the distance from that, low bits first.
+    /// The smallest byte of the column, followed by four bits for each byte, which hold its
+    /// distance from the smallest. Of two such values, the first is in the low bits.
     Nibbles = 3,
 }
 
@@ -67,16 +80,19 @@ impl Form {
     }
 }
 
-/// One step of the layout. It is written as one number: four times its count, plus its kind.
+/// One step in reassembling a block. It is stored in the layout column as a single number, which is
+/// four times its count plus its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Instruction {
-    /// So many bytes from [`Column::Framing`].
+    /// Copy `count` bytes from [`Column::Framing`].
     Framing = 0,
-    /// So many bytes from [`Column::Payloads`].
+    /// Copy `count` bytes from [`Column::Payloads`].
     Content = 1,
-    /// So many messages, whose offset deltas count up from the next number in the layout.
+    /// Rebuild `count` messages. Their offset deltas are consecutive, and start at the next number
+    /// in the layout column.
     Messages = 2,
-    /// Like `Messages`, after a record's header whose length, count and checksum follow from them.
+    /// Like `Messages`, but also rebuild the record header that precedes the messages. Its length,
+    /// count and checksum are computed from them.
     Record = 3,
 }
 
@@ -92,7 +108,7 @@ impl Instruction {
     }
 }
 
-/// One value for each column.
+/// Holds one `T`, such as a buffer or a reader, for each [`Column`].
 #[derive(Debug, Default)]
 pub(super) struct Columns<T>([T; COLUMN_COUNT]);
 
@@ -124,7 +140,7 @@ impl Columns<ColumnReader<'_>> {
     }
 }
 
-/// Writes the bodies of blocks.
+/// Encodes and compresses columns into the body of a block.
 #[derive(Default)]
 pub(super) struct Compressor {
     context: CCtx<'static>,
@@ -132,7 +148,7 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    /// Appends the columns to `out`.
+    /// Appends the columns to `out`, each in the form that suits its content and `effort`.
     pub(super) fn write(&mut self, columns: &Columns<Vec<u8>>, effort: Effort, out: &mut Vec<u8>) {
         let used = columns.0.iter().rposition(|column| !column.is_empty());
         for (nth, column) in columns.0.iter().enumerate().take(used.map_or(0, |last| last + 1)) {
@@ -146,7 +162,8 @@ impl Compressor {
                 && effort <= Effort::Fast
                 && let Some(least) = nibble_base(column)
             {
-                // zstd would save a tenth of a byte for each message, in a twentieth of all time.
+                // zstd would save only another tenth of a byte per message here, and would take
+                // about 5 % of the total packing time for it.
                 Form::Nibbles.write(column, out);
                 out.push(least);
                 let pack = |pair: &[u8]| (pair[0] - least) | (pair[pair.len() - 1] - least) << 4;
@@ -158,7 +175,8 @@ impl Compressor {
         }
     }
 
-    /// Appends a zstd frame if there is a `level` and that saves bytes, and else the column itself.
+    /// Appends the column as a zstd frame if a `level` is given and compression makes it shorter.
+    /// Otherwise appends it uncompressed.
     fn write_compressed(&mut self, column: &[u8], level: Option<i32>, out: &mut Vec<u8>) {
         if let Some(frame) = level.and_then(|level| self.compress(column, level)) {
             Form::Zstd.write(column, out);
@@ -176,22 +194,25 @@ impl Compressor {
         }
         self.frame.clear();
         self.frame.reserve(zstd_safe::compress_bound(column.len()));
-        // zstd fails only without memory, and then the column can still be sent as it is.
+        // zstd fails only if it runs out of memory, and the column is then sent uncompressed.
         let len = self.context.compress(&mut self.frame, column, level).ok()?;
         (len + 3 < column.len()).then_some(&self.frame)
     }
 }
 
-/// The least byte of a column that is shorter in the form [`Form::Nibbles`].
+/// Returns the smallest byte of `column` if the column can be written as [`Form::Nibbles`] and is
+/// shorter in that form.
 fn nibble_base(column: &[u8]) -> Option<u8> {
     let least = column.iter().copied().fold(u8::MAX, u8::min);
     let most = column.iter().copied().fold(0, u8::max);
     (column.len() > 3 && most - least < 16).then_some(least)
 }
 
-/// Whether a sample has all byte values about equally often, as random ids and payloads that are
-/// compressed or encrypted do. Two random bytes are equal once in 256 times, and this allows
-/// once in 200.
+/// Whether all byte values are about equally frequent in a sample of the column, as they are in
+/// random ids and in compressed or encrypted payloads.
+///
+/// The test counts pairs of equal bytes. In random data one pair in 256 is equal, and the column
+/// counts as random if fewer than one in 200 are.
 fn looks_random(column: &[u8]) -> bool {
     const SAMPLED: usize = SAMPLE_PLACES * SAMPLE_LEN;
     if column.len() < SAMPLED {
@@ -208,7 +229,7 @@ fn looks_random(column: &[u8]) -> bool {
     equal_pairs < SAMPLED * SAMPLED / 2 / 200
 }
 
-/// Reads the bodies of blocks.
+/// Decodes the body of a block into its columns.
 #[derive(Default)]
 pub(super) struct Decompressor {
     context: DCtx<'static>,
@@ -216,16 +237,18 @@ pub(super) struct Decompressor {
 }
 
 impl Decompressor {
-    /// The columns of the body of a block with `original_len` bytes.
+    /// Decodes the body of a block whose original data has `original_len` bytes.
     ///
-    /// Each frame is decompressed in one call into exactly the room that its column announces.
-    /// zstd then uses that room as its window, and allocates none, whatever the frame asks for.
+    /// Each zstd frame is decompressed in one call, into a buffer of exactly the length that its
+    /// column announces. zstd then uses that buffer as its window. A hostile frame that asks for a
+    /// huge window therefore cannot make it allocate memory.
     pub(super) fn read<'a>(
         &'a mut self,
         body: &'a [u8],
         original_len: usize,
     ) -> Result<Columns<ColumnReader<'a>>, UnpackError> {
-        // Only framing grows in its column, by one byte in eight.
+        // Valid columns always fit within this limit. Only the framing can take more space in its
+        // column than in the original data, and it grows by one byte in eight.
         let limit = 2 * original_len;
         if self.buffer.len() < limit {
             self.buffer.resize(limit, 0);
@@ -277,14 +300,14 @@ pub(super) fn write_number(column: &mut Vec<u8>, mut number: u64) {
     column.push(number as u8);
 }
 
-/// Writes how `value` differs from `previous`.
+/// Writes the difference between `value` and `previous` as a zigzag-encoded number.
 #[inline(always)]
 pub(super) fn write_difference(column: &mut Vec<u8>, previous: u64, value: u64) {
     let difference = value.wrapping_sub(previous).cast_signed();
     write_number(column, (difference << 1 ^ difference >> 63).cast_unsigned());
 }
 
-/// Writes `bytes` in the form of [`Column::Framing`].
+/// Writes `bytes` without their zeros, in the encoding that [`Column::Framing`] describes.
 pub(super) fn write_sparse(column: &mut Vec<u8>, bytes: &[u8]) {
     let is_zero = |group: &&[u8]| **group == [0; 8];
     let mut groups = bytes.chunks(8).peekable();
@@ -302,7 +325,7 @@ pub(super) fn write_sparse(column: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// The unread part of a column.
+/// A cursor over a column, which holds the part that has not been read yet.
 #[derive(Debug, Default)]
 pub(super) struct ColumnReader<'a>(&'a [u8]);
 
@@ -334,21 +357,23 @@ impl<'a> ColumnReader<'a> {
         Err(UnpackError::Columns)
     }
 
-    /// A number that is small enough to be added to and multiplied without overflow.
+    /// Reads a length or a count. It must be below 2^24, so that callers can add and multiply such
+    /// numbers without overflow.
     #[inline(always)]
     pub(super) fn length(&mut self) -> Result<usize, UnpackError> {
         let number = self.number()?;
         if number < 1 << 24 { Ok(number as usize) } else { Err(UnpackError::Columns) }
     }
 
-    /// The value that [`write_difference`] wrote after `previous`.
+    /// Reads a difference that [`write_difference`] wrote, and returns `previous` plus that
+    /// difference.
     #[inline(always)]
     pub(super) fn difference(&mut self, previous: u64) -> Result<u64, UnpackError> {
         let zigzag = self.number()?;
         Ok(previous.wrapping_add(zigzag >> 1 ^ (zigzag & 1).wrapping_neg()))
     }
 
-    /// Fills `zeroed` with the bytes that [`write_sparse`] wrote.
+    /// Reads bytes that [`write_sparse`] wrote into `zeroed`, which must be filled with zeros.
     pub(super) fn sparse(&mut self, zeroed: &mut [u8]) -> Result<(), UnpackError> {
         let mut at = 0;
         while at < zeroed.len() {

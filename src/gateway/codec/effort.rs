@@ -1,27 +1,31 @@
-//! How much processor time a packer spends to save bytes.
+//! The compression levels of a gateway's link, which trade CPU time for fewer bytes.
 
-/// The steps are ordered: each takes more time than the one before, and usually gives fewer bytes.
+/// A compression level. Each level takes more time than the one before it, and usually produces
+/// fewer bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effort {
-    /// The bytes as they are, with a hash.
+    /// The bytes are sent unchanged, with only the block's header and hash added.
     Plain,
-    /// Columns without compression, which saves about half of each message's header.
+    /// The messages are split into columns but not compressed, which saves about half of each
+    /// message's header.
     Columns,
-    /// Columns with zstd at its usual fast level.
+    /// The columns are compressed with zstd at level 1.
     #[default]
     Fast,
-    /// Columns with zstd, about four times slower than `Fast`.
+    /// The columns are compressed with zstd at level 5, which is about four times slower than
+    /// `Fast`.
     Strong,
-    /// Columns with zstd, about eight times slower than `Fast`.
+    /// The columns are compressed with zstd at level 9, which is about eight times slower than
+    /// `Fast`.
     Strongest,
 }
 
 impl Effort {
-    /// Every step, from the cheapest.
+    /// All levels, from the fastest to the strongest.
     pub(crate) const LADDER: [Effort; 5] =
         [Effort::Plain, Effort::Columns, Effort::Fast, Effort::Strong, Effort::Strongest];
 
-    /// The zstd level, if this step compresses.
+    /// The zstd level, or `None` if this effort does not use zstd.
     pub(super) fn zstd_level(self) -> Option<i32> {
         match self {
             Effort::Plain | Effort::Columns => None,

@@ -1,4 +1,5 @@
-//! Puts the original bytes of one block together from its columns.
+//! Reassembles the original bytes of one block from its columns, and recomputes the checksums and
+//! offsets that the sender omitted. This is the inverse of `split`.
 
 use super::block::UnpackError;
 use super::columns::{Column, ColumnReader, Columns, Instruction};
@@ -9,7 +10,8 @@ use super::record::{
     record_checksum, set_field, u64_at,
 };
 
-/// Fills `zeroed`, which has the block's original length. `hashed` is room for temporary use.
+/// Writes the block's original bytes into `zeroed`, which must be filled with zeros and have
+/// exactly their length. `hashed` is a scratch buffer for computing checksums.
 pub(super) fn join(
     columns: Columns<ColumnReader>,
     zeroed: &mut [u8],
@@ -24,7 +26,8 @@ pub(super) fn join(
     if is_exact { Ok(()) } else { Err(UnpackError::Columns) }
 }
 
-/// Each method writes to the start of `room`, which is all zero, and returns how much it wrote.
+/// Carries out the instructions in a block's layout column. Each method that takes `room` writes to
+/// the start of that zero-filled buffer, and returns the number of bytes that it wrote.
 struct Joiner<'a, 'b> {
     columns: Columns<ColumnReader<'a>>,
     previous_id: u128,
@@ -95,8 +98,8 @@ impl Joiner<'_, '_> {
             }
             filled = end;
         }
-        // This is a second pass because a processor stalls on a wide read of bytes that it has just
-        // written in narrow pieces.
+        // The checksums are computed in a second pass, because a processor stalls when a wide load
+        // reads bytes that it has just written with several narrow stores.
         let mut rest = &mut room[..filled];
         while let Some(message) = message_len(rest).and_then(|len| rest.split_off_mut(..len)) {
             set_field(message, 0, message_checksum(message).to_le_bytes());

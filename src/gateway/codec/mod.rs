@@ -1,17 +1,18 @@
-//! Packs one direction of an Iggy connection into blocks, and gives every byte back.
+//! Compresses one direction of an Iggy connection into blocks, and restores it byte for byte.
 //!
-//! A [`Packer`] takes the stream in pieces of any size and appends whole blocks. The reader waits
-//! for [`BLOCK_HEADER_LEN`] bytes, learns from [`BlockHeader::parse`] how long the body is, and
-//! passes the body to an [`Unpacker`]. No block depends on another, so the [`Effort`] may change
-//! at any time. A [`FrameTracker`] follows the frames of the original stream.
+//! A [`Packer`] takes the stream in pieces of any size and produces whole blocks. The receiver
+//! reads [`BLOCK_HEADER_LEN`] bytes, gets the body's length from [`BlockHeader::parse`], and gives
+//! the body to an [`Unpacker`]. No block depends on another, so the [`Effort`] may change at any
+//! time. A [`FrameTracker`] finds the boundaries of requests and replies in the original stream.
 //!
-//! [`scan`] finds the records and messages in the stream, [`split`] writes them into [`columns`],
-//! and [`join`] puts them together again. The checksums and offsets that the receiver can compute
-//! are left out. A message whose checksum is wrong is carried as it is, so that the damage stays
-//! visible. Frames that may carry credentials, and all that is not recognized, are not compressed.
+//! Similar values compress best together, so messages are stored by column: all ids, all payloads
+//! and so on. [`scan`] finds the records (Iggy's batches) and their messages, [`split`] writes them
+//! into [`columns`], and [`join`] reassembles them. Checksums and offsets that the receiver can
+//! compute are omitted. A message with a wrong checksum is sent whole, so that the damage stays
+//! visible. Frames that may contain credentials, and unrecognized data, are not compressed.
 //!
-//! The zstd contexts and the columns' buffers belong to the thread, so an idle connection holds no
-//! memory apart from its `Packer`, which has a few hundred bytes.
+//! The zstd contexts and column buffers belong to the thread, so an idle connection needs only its
+//! `Packer`, which takes a few hundred bytes.
 
 mod block;
 mod columns;

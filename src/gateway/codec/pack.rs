@@ -1,4 +1,5 @@
-//! Turns the bytes of one direction of a connection into blocks.
+//! Turns the byte stream of one direction of a connection into blocks. The start of an incomplete
+//! frame is buffered until the frame is complete or fills a block.
 
 use std::cell::RefCell;
 
@@ -10,7 +11,8 @@ use super::split::Splitter;
 use super::tracker::Direction;
 
 thread_local! {
-    /// All packers of a thread share these buffers, since each finishes a block in one call.
+    /// All packers of a thread share these buffers. That is safe because a block is always packed
+    /// within a single call.
     static WORKSPACE: RefCell<(Splitter, Compressor)> =
         RefCell::new((Splitter::new(), Compressor::default()));
 }
@@ -19,7 +21,8 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) struct Packer {
     scanner: Scanner,
-    /// Bytes of an incomplete frame that are in no block yet. They are fewer than a block has.
+    /// The buffered bytes of an incomplete frame, which have not been written to a block yet. There
+    /// are always fewer than `MAX_BLOCK_LEN` of them.
     held: Vec<u8>,
 }
 
@@ -28,8 +31,9 @@ impl Packer {
         Packer { scanner: Scanner::new(direction), held: Vec::new() }
     }
 
-    /// Takes the next bytes of the stream, and appends whole blocks to `out`. Afterwards, every
-    /// complete frame is in a block, and less than [`MAX_BLOCK_LEN`] of an incomplete one is held.
+    /// Takes the next bytes of the stream, and appends whole blocks to `out`. When it returns,
+    /// every complete frame has been written to a block. Fewer than [`MAX_BLOCK_LEN`] bytes of an
+    /// incomplete frame may remain buffered.
     pub(crate) fn pack(&mut self, input: &[u8], effort: Effort, out: &mut Vec<u8>) {
         let mut rest = input;
         while !self.held.is_empty() && !rest.is_empty() {
@@ -38,7 +42,8 @@ impl Packer {
             self.hold(&rest[..added]);
             let packed = write_blocks(&mut self.scanner, &self.held, effort, false, out);
             if packed >= held_before {
-                // All that is left is still in the input, which can be packed without a copy.
+                // The remaining bytes are all still in `input`, so they can be packed from there
+                // without being copied.
                 self.held.clear();
                 rest = &rest[packed - held_before..];
             } else {
@@ -53,18 +58,20 @@ impl Packer {
         }
     }
 
-    /// Appends blocks with all bytes that are held. The stream can go on afterwards, but if this
-    /// cuts a header in two, the rest of that record or frame is packed less tightly.
+    /// Writes all buffered bytes to blocks in `out`, without waiting for the rest of their frame.
+    /// The stream can continue afterwards, but if the flush splits a header, the rest of that
+    /// record or frame compresses less well.
     pub(crate) fn flush(&mut self, effort: Effort, out: &mut Vec<u8>) {
         write_blocks(&mut self.scanner, &std::mem::take(&mut self.held), effort, true, out);
     }
 
-    /// The number of bytes that were taken and are in no block yet.
+    /// The number of buffered bytes that have not been written to a block yet.
     pub(crate) fn held_len(&self) -> usize {
         self.held.len()
     }
 
-    /// Keeps `bytes`. The buffer grows as a vector does, but never beyond a block.
+    /// Appends `bytes` to the buffer. Its capacity grows geometrically, but never beyond the size
+    /// of a block.
     fn hold(&mut self, bytes: &[u8]) {
         let needed = self.held.len() + bytes.len();
         if needed > self.held.capacity() {
@@ -74,7 +81,8 @@ impl Packer {
     }
 }
 
-/// Appends the blocks that can be made of `bytes`, and returns how many of the bytes they carry.
+/// Appends to `out` as many blocks as can be made from `bytes`, and returns how many of `bytes`
+/// those blocks contain.
 fn write_blocks(
     scanner: &mut Scanner,
     bytes: &[u8],
@@ -88,7 +96,8 @@ fn write_blocks(
         let plain_len = match scanner.next_block(window, is_flush) {
             NextBlock::Incomplete => break,
             NextBlock::Plain => scanner.take_plain(window),
-            // The scanner keeps its place among the messages, because the effort may rise.
+            // Even without compression the scanner walks through the messages. It must know where
+            // the next one begins, because the effort may rise in the middle of a frame.
             NextBlock::Pieces if effort == Effort::Plain => {
                 scanner.take_pieces(window, |piece| piece.whole_len())
             }
@@ -103,7 +112,7 @@ fn write_blocks(
     packed
 }
 
-/// Appends one block of columns, and returns how many bytes of `window` it carries.
+/// Appends one column-encoded block to `out`, and returns how many bytes of `window` it contains.
 fn write_columns(scanner: &mut Scanner, window: &[u8], effort: Effort, out: &mut Vec<u8>) -> usize {
     WORKSPACE.with_borrow_mut(|(splitter, compressor)| {
         splitter.clear();

@@ -1,52 +1,62 @@
-//! Decides where a block ends, and finds the frames, records and messages in it.
+//! Finds the frames, records and messages in an Iggy stream, and decides where each block ends.
 //!
-//! The scanner verifies no checksum. A wrong guess, such as a body that only looks like a record,
-//! costs bytes and loses nothing, because [`split`](super::split) verifies what it leaves out.
+//! The scanner recognizes a record by a plausible header, and verifies no checksum. A wrong guess,
+//! such as a body that only looks like a record, makes the compression worse but cannot corrupt
+//! data, because [`split`](super::split) verifies every field that it omits.
 
 use super::block::MAX_BLOCK_LEN;
 use super::record::{RECORD_HEADER_LEN, RecordHeader, message_len, record_len, whole_message};
 use super::tracker::{COMMAND_REPLY, COMMAND_REQUEST, Direction, Frame, FrameTracker};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, OP_SEND};
 
-/// The operations on a partition: a send, and storing and deleting a consumer's offset.
+/// The operations on a partition, none of which contains credentials: sending messages, storing a
+/// consumer offset, and deleting one.
 const PARTITION_OPERATIONS: [u8; 3] = [OP_SEND, 161, 162];
-/// The command codes of the reads whose requests are known to contain no credentials: ping, the
-/// cluster's nodes, polls and their routes, offsets, streams, topics and consumer groups.
+/// The command codes of the read requests that are known to contain no credentials, and may
+/// therefore be compressed. They are the ping, the polls, and the lookups of nodes, poll routes,
+/// offsets, streams, topics and consumer groups.
 const READ_CODES: [u32; 18] =
     [1, 12, 100, 103, 104, 105, 106, 108, 109, 120, 123, 200, 201, 300, 301, 600, 601, 606];
 
-/// Where the records begin in the body of a poll's reply, on Iggy 0.9 and on 0.10.
+/// The offset of the first record in the body of a poll's reply, on Iggy 0.9 and on Iggy 0.10.
 const POLLED_RECORDS_AT: [usize; 2] = [16, 40];
-/// The records of a fetch's reply follow a count, and one entry of this length for each partition.
+/// The reply to a fetch, which polls several partitions, begins with a count and one entry of this
+/// length for each partition. The records follow those entries.
 const FETCH_ENTRY_LEN: usize = 56;
-/// A longer body without records is content: dropping its zero bytes would only hinder zstd.
+/// A body without records is treated as framing up to this length. A longer one is treated as
+/// content, because removing its zero bytes would only make zstd less effective.
 const MAX_FRAMING_BODY: usize = 1024;
 
-/// A part of a block.
+/// A stretch of the stream within one block, classified by how it is best encoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Piece<'a> {
-    /// Headers of the protocol, which are mostly zero.
+    /// Headers of the protocol, which consist mostly of zero bytes.
     Framing(&'a [u8]),
     /// Bytes without a known structure, such as a part of a message that is larger than a block.
     Content(&'a [u8]),
-    /// Consecutive messages of one record, with its header if that comes right before them. The
-    /// reserved bytes of that header are zero. The last message may be incomplete, and is then not
-    /// taken: whoever reads the messages finds that end, which saves a pass over them.
+    /// Consecutive messages of one record. `header` is the record's header if that directly
+    /// precedes them, and its reserved bytes are known to be zero.
+    ///
+    /// The last message may be incomplete, and the consumer of the piece must then leave it. The
+    /// consumer has to walk through the messages anyway, so letting it find the end saves a pass.
     Messages { header: Option<&'a RecordHeader>, messages: &'a [u8] },
 }
 
-/// What can be done with the next bytes of the stream.
+/// What the packer should do with the next bytes of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NextBlock {
-    /// They are the start of a frame, and too few for a block.
+    /// The bytes are only the start of a frame and do not fill a block, so the packer waits for
+    /// more.
     Incomplete,
-    /// They must not be compressed: [`Scanner::take_plain`] says how many.
+    /// The bytes must not be compressed. [`Scanner::take_plain`] says how many bytes that applies
+    /// to.
     Plain,
-    /// [`Scanner::take_pieces`] divides them.
+    /// The bytes may be compressed. [`Scanner::take_pieces`] divides them into pieces.
     Pieces,
 }
 
-/// The position in a stream up to which blocks have been made.
+/// Remembers where the previous block ended within the current frame and record, so that the next
+/// block can continue from there.
 #[derive(Debug)]
 pub(super) struct Scanner {
     direction: Direction,
@@ -55,7 +65,7 @@ pub(super) struct Scanner {
     is_packable: bool,
     /// The bytes of the current record that are still to come.
     record_left: usize,
-    /// The bytes that come next and have no known structure.
+    /// The number of upcoming bytes that have no known structure, and are passed on as content.
     content_left: usize,
 }
 
@@ -65,8 +75,8 @@ impl Scanner {
         Scanner { direction, frames, is_packable: false, record_left: 0, content_left: 0 }
     }
 
-    /// Classifies `window`, which holds the next bytes of the stream, and at most a block of them.
-    /// With `is_flush`, no frame is waited for.
+    /// Decides what to do with `window`, which holds the next bytes of the stream and is at most
+    /// one block long. If `is_flush` is set, it never asks to wait for the rest of a frame.
     pub(super) fn next_block(&self, window: &[u8], is_flush: bool) -> NextBlock {
         let frame_left = if !self.frames.is_between_frames() {
             self.is_packable.then(|| self.frames.remaining())
@@ -82,7 +92,8 @@ impl Scanner {
         }
     }
 
-    /// Passes over as much of the current frame as `window` has, and returns that length.
+    /// Consumes the bytes of `window` that belong to the current frame, for an uncompressed block.
+    /// Returns their number.
     pub(super) fn take_plain(&mut self, window: &[u8]) -> usize {
         self.is_packable = false;
         let mut taken = self.frames.advance(window);
@@ -92,8 +103,9 @@ impl Scanner {
         taken
     }
 
-    /// Gives the pieces of one block to `take`, which returns the [`Piece::whole_len`] of each.
-    /// Returns their total length, which is not 0.
+    /// Divides the start of `window` into the pieces of one block, and calls `take` with each.
+    /// `take` must return the piece's [`Piece::whole_len`]. Returns the total length of the pieces,
+    /// which is never 0.
     pub(super) fn take_pieces(
         &mut self,
         window: &[u8],
@@ -110,8 +122,9 @@ impl Scanner {
         taken
     }
 
-    /// Takes the piece at the start of `rest`, or returns `None` if it is better left for the next
-    /// block. There is always a piece if it `is_first` in its block.
+    /// Passes the piece at the start of `rest` to `take`, and returns its length. Returns `None` if
+    /// the piece is better left for the next block. That never happens if `is_first` is set,
+    /// because a block must not be empty.
     fn take_piece(
         &mut self,
         rest: &[u8],
@@ -137,12 +150,16 @@ impl Scanner {
         Some(take(Piece::Content(&rest[..len])))
     }
 
-    /// The frame that begins `bytes`, if it is of a kind that is known to carry no credentials.
+    /// Returns the frame at the start of `bytes` if it may be compressed, which requires that its
+    /// kind is known to contain no credentials. The compressed size could otherwise reveal
+    /// something about a password.
     fn packable_frame(&self, bytes: &[u8]) -> Option<Frame> {
         let frame = Frame::parse(bytes.first_chunk()?, self.direction)?;
         let (command, is_known_read) = match self.direction {
             Direction::Requests => (COMMAND_REQUEST, READ_CODES.contains(&frame.code)),
-            // A reply does not name its read. New tokens are the result of a replicated operation.
+            // A reply does not say which read it answers, so all replies to reads are compressed.
+            // That is safe because a new access token is returned only by a replicated operation,
+            // and never by a read.
             Direction::Replies => (COMMAND_REPLY, true),
         };
         let is_known = PARTITION_OPERATIONS.contains(&frame.operation)
@@ -150,7 +167,8 @@ impl Scanner {
         (frame.command == command && is_known).then_some(frame)
     }
 
-    /// Takes the header of a frame, and the part of its body that precedes the records.
+    /// Starts a new frame, and returns its framing: the header, and the part of the body that
+    /// precedes the records.
     fn begin_frame<'a>(&mut self, frame: Frame, rest: &'a [u8]) -> Piece<'a> {
         let body_len = frame.size - HEADER_LEN;
         let body = &rest[HEADER_LEN..rest.len().min(frame.size)];
@@ -163,7 +181,8 @@ impl Scanner {
         Piece::Framing(&rest[..HEADER_LEN + prefix_len])
     }
 
-    /// The position of the first record in a body of `body_len` bytes, which `body` begins.
+    /// Returns the offset of the first record in a frame's body, if it has one. The whole body has
+    /// `body_len` bytes, of which `body` holds those that are available.
     fn first_record(&self, body: &[u8], body_len: usize) -> Option<usize> {
         let first_word = u32::from_le_bytes(*body.first_chunk()?) as usize;
         let is_record = |at: &usize| {
@@ -178,7 +197,8 @@ impl Scanner {
         }
     }
 
-    /// A record's header if one is next, and as much of the record's messages as `rest` holds.
+    /// Returns as much of the current record's messages as `rest` contains. If a new record begins
+    /// here, the piece includes its header.
     fn next_messages<'a>(&mut self, rest: &'a [u8]) -> Option<Piece<'a>> {
         let is_new = self.record_left == 0;
         if is_new {
@@ -191,8 +211,9 @@ impl Scanner {
         })
     }
 
-    /// How many bytes to carry as content where no whole message is next. `None` ends the block,
-    /// because the next block will have room for all of the message or the record's header.
+    /// Returns how many bytes to pass on as content when `rest` does not begin with a complete
+    /// message. Returns `None` to end the block instead, if the next block will have room for the
+    /// whole message or record header.
     fn unstructured_len(&self, rest: &[u8], is_first: bool) -> Option<usize> {
         if self.record_left == 0 {
             let left = self.frames.remaining();
@@ -206,7 +227,7 @@ impl Scanner {
 }
 
 impl Piece<'_> {
-    /// The length without an incomplete last message.
+    /// The length of this piece in bytes, not counting an incomplete last message.
     pub(super) fn whole_len(&self) -> usize {
         match self {
             Piece::Framing(bytes) | Piece::Content(bytes) => bytes.len(),

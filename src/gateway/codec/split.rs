@@ -1,4 +1,5 @@
-//! Writes the pieces of one block into columns, and leaves out what [`join`](super::join) computes.
+//! Distributes the data of one block over its columns. A checksum, length or offset is omitted only
+//! after checking that [`join`](super::join) will compute the same value at the receiver.
 
 use super::columns::{Column, Columns, Instruction, write_difference, write_number, write_sparse};
 use super::record::{
@@ -9,26 +10,28 @@ use super::record::{
 };
 use super::scan::Piece;
 
-/// The header of a record with more messages is sent as framing. Its few bytes do not matter beside
-/// so many messages, and its checksum would take another pass over them at both ends.
+/// If a record has more messages than this, its header is sent in full, as framing. The few bytes
+/// that could be saved do not matter next to so many messages, and computing the record's checksum
+/// would take another pass over them at both ends.
 const MAX_COMPUTED_COUNT: usize = 128;
 
-/// Consecutive messages that are in the columns, and still need their instruction.
+/// Consecutive messages that have been written to the columns, but whose instruction has not been
+/// written to the layout yet.
 #[derive(Clone, Copy, Debug, Default)]
 struct MessageRun {
     count: usize,
-    /// Their length in the original bytes.
+    /// The total length of these messages in the original stream.
     len: usize,
     first_offset_delta: u32,
 }
 
-/// The columns of the block that is being packed.
+/// Builds the columns of the block that is being packed.
 #[derive(Debug)]
 pub(super) struct Splitter {
     columns: Columns<Vec<u8>>,
     previous_id: u128,
     previous_record: RecordHeader,
-    /// Room for the input of a record's checksum.
+    /// A scratch buffer for the bytes from which a record's checksum is computed.
     hashed: Vec<u8>,
 }
 
@@ -38,7 +41,7 @@ impl Splitter {
         Splitter { columns, previous_id: 0, previous_record: [0; _], hashed: Vec::new() }
     }
 
-    /// Begins the next block.
+    /// Resets the splitter for the next block, which must not depend on this one.
     pub(super) fn clear(&mut self) {
         self.columns.clear();
         self.previous_id = 0;
@@ -49,7 +52,8 @@ impl Splitter {
         &self.columns
     }
 
-    /// Returns the [`Piece::whole_len`].
+    /// Writes `piece` to the columns, and returns how many of its bytes were used, which is its
+    /// [`Piece::whole_len`].
     pub(super) fn add(&mut self, piece: Piece) -> usize {
         match piece {
             Piece::Framing(bytes) => self.add_framing(bytes),
@@ -72,7 +76,8 @@ impl Splitter {
         self.columns[Column::Payloads].extend_from_slice(bytes);
     }
 
-    /// Returns the length of the whole messages.
+    /// Writes the complete messages at the start of `messages`, and the record's header if there is
+    /// one. Returns the length of those messages, without the header.
     fn add_messages(&mut self, header: Option<&RecordHeader>, messages: &[u8]) -> usize {
         let mut run = self.split_run(messages);
         if let Some(header) = header {
@@ -88,7 +93,8 @@ impl Splitter {
                 self.add_instruction(Instruction::Messages, run);
                 added += run.len;
             } else if let Some(damaged) = whole_message(&messages[added..]) {
-                // It keeps its checksum, so that its reader notices the damage.
+                // This message is sent whole, with its original checksum, so that whoever reads it
+                // from Iggy can still detect the damage.
                 self.add_content(damaged);
                 added += damaged.len();
             } else {
@@ -98,7 +104,8 @@ impl Splitter {
         }
     }
 
-    /// Whether the receiver would compute the length, the count and the checksum in `header`.
+    /// Whether the receiver would compute the same length, message count and checksum that `header`
+    /// contains, so that they can be omitted.
     fn is_computable(&mut self, header: &RecordHeader, run: MessageRun, messages: &[u8]) -> bool {
         run.len == messages.len()
             && u64_at(header, RECORD_LENGTH_AT) == (RECORD_HEADER_LEN + run.len) as u64
@@ -124,8 +131,8 @@ impl Splitter {
         write_number(layout, run.first_offset_delta.into());
     }
 
-    /// Writes messages from the start of `bytes` into the columns, for as long as they are whole
-    /// and intact and their offsets count up.
+    /// Writes the messages at the start of `bytes` to the columns. It stops at the first message
+    /// that is incomplete, is damaged, or does not have the next consecutive offset.
     fn split_run(&mut self, bytes: &[u8]) -> MessageRun {
         let Some(first) = bytes.first_chunk::<MESSAGE_HEADER_LEN>() else {
             return MessageRun::default();
@@ -162,9 +169,10 @@ impl Splitter {
     fn add_id(&mut self, id: u128) {
         let difference = id.wrapping_sub(self.previous_id).cast_signed();
         let zigzag = (difference << 1 ^ difference >> 127).cast_unsigned();
-        // A random id keeps all its bytes even if some are zero, so that all lengths are equal.
+        // A large difference, as between random ids, keeps all 16 bytes even if the highest are
+        // zero. The column of lengths then repeats one value, and takes almost no space.
         let unused = if zigzag >> 96 == 0 { zigzag.leading_zeros() as usize / 8 } else { 0 };
-        // Copying a fixed length and taking some back is faster than copying a varying length.
+        // Copying all 16 bytes and then truncating is faster than a copy of variable length.
         let ids = &mut self.columns[Column::Ids];
         ids.extend_from_slice(&zigzag.to_le_bytes());
         ids.truncate(ids.len() - unused);

@@ -1,4 +1,6 @@
-//! Follows the frame boundaries of one direction of an Iggy connection, without keeping bodies.
+//! Finds the frame boundaries in one direction of an Iggy connection. A frame is one request or
+//! reply. Only its header and the first bytes of its body are kept, so frames of any size can be
+//! followed in constant memory.
 
 use super::record::{u32_at, u64_at};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, OP_REGISTER};
@@ -7,9 +9,10 @@ use crate::iggy_wire::v010::request::BIND_CODE;
 pub(super) const COMMAND_REQUEST: u8 = 5;
 pub(super) const COMMAND_REPLY: u8 = 8;
 
-/// The count at the start of a reply's result section, which is 0 for success.
+/// The size of the count at the start of a reply's result section. A count of 0 means success.
 const RESULT_COUNT_LEN: usize = 4;
-/// An accepted login is answered with at least a user id, a session and a protocol version.
+/// The minimum size of the body of a reply that accepts a login. Such a reply contains at least a
+/// user id, a session number and a protocol version.
 const MIN_IDENTITY_LEN: usize = 16;
 
 /// Which side of a connection wrote a stream.
@@ -21,24 +24,28 @@ pub(crate) enum Direction {
     Replies,
 }
 
-/// What the header of a frame says.
+/// The fields of a frame's header that the gateway needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
-    /// The length of the header and the body.
+    /// The total length of the frame, including its header.
     pub(crate) size: usize,
-    /// 5 for a request, 8 for a reply and 13 for an eviction.
+    /// The kind of frame: 5 for a request, 8 for a reply, and 13 for an eviction, with which the
+    /// server ends a session.
     pub(crate) command: u8,
     pub(crate) operation: u8,
-    /// The number of the request, which its reply repeats.
+    /// The request number, which the server repeats in its reply.
     pub(crate) request: u64,
-    /// The command code of a request that is not replicated, or the status of a reply.
+    /// In a request that is not replicated, such as a read, this is the command code. In a reply it
+    /// is the status.
     pub(crate) code: u32,
-    /// Whether the body begins with four zero bytes. It is known once they have passed.
+    /// Whether the body begins with four zero bytes, which mean success. This is `false` until the
+    /// tracker has seen those bytes.
     has_empty_result: bool,
 }
 
 impl Frame {
-    /// `None` if the frame is shorter than its own header, so that this is not Iggy's protocol.
+    /// Parses a frame's header. Returns `None` if it announces a size that is less than the header
+    /// itself, which shows that the stream is not Iggy's protocol.
     pub(super) fn parse(header: &[u8; HEADER_LEN], direction: Direction) -> Option<Frame> {
         let (request_at, operation_at, code_at) = match direction {
             Direction::Requests => (168, 176, 196),
@@ -55,14 +62,15 @@ impl Frame {
         (frame.size >= HEADER_LEN).then_some(frame)
     }
 
-    /// Whether this request logs in, or binds the connection to a session of Iggy 0.10.
+    /// Whether this request is a login or a bind. A bind attaches the connection to an existing
+    /// session on Iggy 0.10.
     pub(crate) fn is_login(&self) -> bool {
         let is_bind = self.operation == OP_NON_REPLICATED && self.code == BIND_CODE;
         self.command == COMMAND_REQUEST && (self.operation == OP_REGISTER || is_bind)
     }
 
-    /// Whether this complete reply accepts the request `login`. The reply to a bind looks like that
-    /// to any read, so only the request's number identifies it.
+    /// Whether this complete reply says that the request `login` has succeeded. The reply to a bind
+    /// looks like the reply to any read, so only the request number identifies it.
     pub(crate) fn accepts(&self, login: &Frame) -> bool {
         let is_answer = self.command == COMMAND_REPLY
             && self.operation == login.operation
@@ -73,7 +81,7 @@ impl Frame {
     }
 }
 
-/// The position of a stream within its frames.
+/// Tracks which frame a byte stream is in, and how much of that frame has passed.
 #[derive(Debug)]
 pub(crate) struct FrameTracker {
     direction: Direction,
@@ -90,8 +98,9 @@ impl FrameTracker {
         FrameTracker { direction, head: [0; _], seen: 0, frame: None, is_lost: false }
     }
 
-    /// Passes over the next bytes, and returns how many it took: at least one, unless `input` is
-    /// empty. It stops at the end of each header and of each frame, so that the caller sees both.
+    /// Consumes bytes from the start of `input`, and returns how many. That is at least one, unless
+    /// `input` is empty. It stops at the end of each header and at the end of each frame, so that
+    /// the caller can act at both points.
     pub(crate) fn advance(&mut self, input: &[u8]) -> usize {
         if self.is_lost || input.is_empty() {
             return input.len();
@@ -117,13 +126,14 @@ impl FrameTracker {
         taken
     }
 
-    /// The frame that the last byte belonged to, once its header is complete.
+    /// The frame to which the last consumed byte belongs, or `None` while its header is incomplete.
     pub(crate) fn frame(&self) -> Option<Frame> {
         self.frame
     }
 
-    /// How many bytes of the current frame are still to come, or of its header while the size is
-    /// unknown. It is 0 after the last byte of a frame, and `usize::MAX` in a lost stream.
+    /// The number of bytes that remain in the current frame, or in its header if the frame's size
+    /// is not known yet. It is 0 after the last byte of a frame, and `usize::MAX` once the tracker
+    /// has lost the frame boundaries.
     pub(crate) fn remaining(&self) -> usize {
         match self.frame {
             Some(frame) => frame.size - self.seen,
@@ -137,7 +147,8 @@ impl FrameTracker {
         self.seen == self.frame.map_or(0, |frame| frame.size)
     }
 
-    /// Whether a header had an impossible size. No later frame can be found then.
+    /// Whether the tracker has lost the frame boundaries, because a header announced an impossible
+    /// size. It cannot find any later frame in this stream.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_lost
     }

@@ -1,4 +1,5 @@
-//! Turns blocks back into the bytes of the connection, and verifies them.
+//! Turns blocks back into the original bytes of the connection, and verifies them against the hash
+//! in each block's header.
 
 use std::cell::RefCell;
 
@@ -9,7 +10,8 @@ use super::columns::Decompressor;
 use super::join::join;
 
 thread_local! {
-    /// All unpackers of a thread share these buffers, since each finishes a block in one call.
+    /// All unpackers of a thread share these buffers. That is safe because a block is always
+    /// unpacked within a single call.
     static WORKSPACE: RefCell<(Decompressor, Vec<u8>)> = RefCell::default();
 }
 
@@ -23,8 +25,8 @@ impl Unpacker {
         Unpacker
     }
 
-    /// Appends the original bytes of the block with this header and body to `out`. After an error,
-    /// `out` is as it was, so no damaged byte can be passed on.
+    /// Unpacks the block with this header and body, and appends its original bytes to `out`. After
+    /// an error `out` is unchanged, so no damaged byte can be passed on.
     pub(crate) fn unpack(
         &mut self,
         header: &BlockHeader,
@@ -42,8 +44,8 @@ impl Unpacker {
         result
     }
 
-    /// Unpacks the block at the start of `bytes`, and returns its length with the header. That is
-    /// `None` while the block is incomplete.
+    /// Unpacks the block at the start of `bytes` into `out`, and returns how many of `bytes` the
+    /// block occupied, including its header. Returns `None` if the block is not complete yet.
     pub(crate) fn unpack_next(
         &mut self,
         bytes: &[u8],

@@ -1,8 +1,10 @@
-//! Reads and writes the blocks of a gateway's link, in the daemon and in the gateway.
+//! Reads and writes compressed blocks on the connection between a daemon and a gateway. Both ends
+//! use this code, and `gateway::codec` defines the format.
 //!
-//! Each step handles about one block, so it cannot stall its thread. The socket's buffers let the
-//! link carry one block while the next is packed or unpacked. A connection holds at most one packed
-//! block in each direction, and an idle one only [`AHEAD`] bytes.
+//! Each call packs or unpacks about one block, so a large request cannot stall the thread. The link
+//! stays busy meanwhile, because the socket's buffers carry one block while the next is processed.
+//! A connection buffers at most one packed block in each direction, and an idle connection only
+//! [`AHEAD`] bytes.
 
 use std::cell::Cell;
 use std::io;
@@ -19,28 +21,31 @@ use crate::gateway::codec::{
 };
 use crate::gateway::governor::{EffortGovernor, PackingSample};
 
-/// How far a read goes beyond the current block, so that a small block or the next header comes
-/// without a read of its own.
+/// How many bytes a read requests beyond the end of the current block. The next header, or a small
+/// block, then arrives without another system call.
 const AHEAD: usize = 4096;
-/// The queue of the socket is examined only for this many original bytes or more.
+/// Asking the kernel whether the socket has unsent bytes costs a system call, so a writer asks only
+/// when it writes at least this much uncompressed data.
 const WORTH_A_SYSTEM_CALL: usize = 16 << 10;
-/// Under epoll a write to a socket with room does not give way to the thread's other tasks. A
-/// writer therefore pauses for a millisecond after it has packed for this long.
+/// Under epoll, a write to a socket that has room completes without yielding, so a busy writer
+/// could starve the thread's other tasks. A writer therefore sleeps for a millisecond each time it
+/// has spent this long packing.
 const LONGEST_TURN: Duration = Duration::from_millis(20);
 
 thread_local! {
     static PACKING_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The time that the calling thread has spent packing.
+/// The total time that the calling thread has spent packing, for all of its connections.
 pub(super) fn thread_packing_time() -> Duration {
     PACKING_TIME.get()
 }
 
-/// The receiving end of one direction.
+/// Reads blocks from a connection and unpacks them.
 pub(super) struct BlockReader {
     unpacker: Unpacker,
-    /// Begins with a block's header.
+    /// The bytes that have been received but not unpacked yet. They always start at a block's
+    /// header.
     arrived: Vec<u8>,
     last_packed_len: usize,
     on_arrival: Option<Box<dyn Fn()>>,
@@ -52,18 +57,20 @@ impl BlockReader {
         BlockReader { unpacker, arrived, last_packed_len: 0, on_arrival: None }
     }
 
-    /// Has `listener` called after each read that brought bytes.
+    /// Registers `listener`, which is called after each read that returns data, even if the block
+    /// is still incomplete.
     pub fn on_arrival(&mut self, listener: impl Fn() + 'static) {
         self.on_arrival = Some(Box::new(listener));
     }
 
-    /// The length that the latest block had on the link.
+    /// The size that the most recently returned block had on the wire, including its header.
     pub fn last_packed_len(&self) -> usize {
         self.last_packed_len
     }
 
-    /// The original bytes of the next block, or `None` if the connection ends first. A block that
-    /// is damaged, or that announces more than `max_len` bytes, is `InvalidData`.
+    /// Reads the next block and returns its original bytes, or `None` if the connection ends first.
+    /// Fails with `InvalidData` if the block is damaged, or if it announces more than `max_len()`
+    /// original bytes.
     pub async fn next(
         &mut self,
         transport: &mut impl AsyncReadRent,
@@ -105,19 +112,23 @@ fn damaged(error: UnpackError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("on the gateway's link, {error}"))
 }
 
-/// The sending end of one direction.
+/// Packs outgoing bytes into blocks and writes them to a connection, at an effort that it adapts to
+/// the link.
 pub(super) struct BlockWriter {
     packer: Packer,
     governor: EffortGovernor,
-    /// The socket that the blocks go to. Its queue shows whether the link keeps up.
+    /// The socket to which the blocks are written. Unsent bytes in its queue show that the link is
+    /// the bottleneck.
     fd: RawFd,
     started: Instant,
-    /// The blocks that are not written yet, and the bytes that the packer has taken for them.
+    /// `blocks` holds the blocks that have not been written yet. `taken` counts the original bytes
+    /// that are in those blocks or still buffered in the packer.
     blocks: Vec<u8>,
     taken: usize,
-    /// The time in packing since the last pause.
+    /// The time spent packing since the writer last slept to let other tasks run.
     turn: Duration,
-    /// The next write is a connection's first request, whose credentials must leave no copy.
+    /// Whether the next write is the connection's first request. That is the login, so every buffer
+    /// that holds a copy of it must be wiped.
     is_login: bool,
 }
 
@@ -136,10 +147,12 @@ impl BlockWriter {
         }
     }
 
-    /// Packs the first [`MAX_BLOCK_LEN`] bytes of `parts`, and returns how many there were.
+    /// Packs up to [`MAX_BLOCK_LEN`] bytes from the start of `parts`, and returns how many it took.
     pub fn pack<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>) -> usize {
         if self.is_login {
-            // In one piece, the packer holds none of it, and the blocks are not moved as they grow.
+            // The credentials must leave no copy in freed memory. The packer buffers nothing if it
+            // gets the frame in one piece, and reserving space keeps `blocks` from being
+            // reallocated.
             let login = Zeroizing::new(Vec::from_iter(parts).concat());
             self.blocks.reserve(BLOCK_HEADER_LEN + login.len());
             return self.pack_parts([&login[..]].into_iter());
@@ -164,17 +177,17 @@ impl BlockWriter {
         MAX_BLOCK_LEN - room
     }
 
-    /// Whether the start of a frame waits for more bytes.
+    /// Whether the packer has buffered the start of a frame, and waits for more of it.
     pub fn is_holding(&self) -> bool {
         self.packer.held_len() > 0
     }
 
-    /// Packs what is held, without waiting for more.
+    /// Packs the buffered start of a frame into a block, without waiting for the rest.
     pub fn release_held(&mut self) {
         self.packer.flush(self.governor.effort(), &mut self.blocks);
     }
 
-    /// Writes the blocks that are ready, and returns their length.
+    /// Writes the finished blocks to `transport`, and returns their total size in bytes.
     pub async fn write_to(&mut self, transport: &mut impl AsyncWriteRent) -> io::Result<usize> {
         if self.blocks.is_empty() {
             return Ok(0);

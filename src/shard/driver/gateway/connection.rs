@@ -1,8 +1,10 @@
-//! The state of one connection through a gateway, and the two ways in which it ends.
+//! The state and the time limits of one connection through a gateway, which consists of a socket
+//! from the daemon and a socket to the node. The connection can end in two ways.
 //!
-//! A *reset* ends both sockets at once, and the kernel drops what they have not sent. So a request
-//! that the daemon has given up cannot reach the node later. A *close* resets only the node's
-//! socket, and lets the daemon read what it was sent, such as a refusal or an eviction.
+//! A *reset* aborts both sockets at once, and the kernel discards their unsent data. This ensures
+//! that a request which the daemon has abandoned cannot reach the node later. A *close* aborts only
+//! the node's socket, and lets the daemon read what was already sent to it, such as a refusal or
+//! Iggy's notice that the session has ended.
 
 use std::cell::{Cell, RefCell};
 use std::net::{Shutdown, SocketAddr};
@@ -15,24 +17,28 @@ use crate::gateway::gate::RequestGate;
 use crate::shard::driver::dial::ConnTask;
 use crate::shard::driver::socket::{has_ended, with_socket};
 
-/// How long a daemon has to read the last bytes, and how long a stop waits for replies.
+/// How long a daemon may take to read the last bytes of a closing connection, and how long a
+/// shutdown waits for outstanding replies. After that, the connection is reset.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A daemon's socket and the node's socket that belongs to it.
+/// A socket from a daemon, together with the socket that the gateway has opened to the node for it.
 pub(super) struct Connection {
     pub shard: Rc<Shard>,
     pub peer: SocketAddr,
     pub daemon: ConnTask<()>,
     pub node: ConnTask<()>,
     pub gate: RefCell<RequestGate>,
-    /// A write waits for the node, so no read would notice the end of the daemon's socket.
+    /// Whether a write to the node is blocked. Nothing reads the daemon's socket meanwhile, so the
+    /// timer must check whether the daemon has given up.
     pub is_waiting_for_node: Cell<bool>,
-    /// The gate has seen replies that the daemon's socket has not taken yet.
+    /// Whether replies are still being written to the daemon. The gate already counts their
+    /// requests as answered, but the connection must not be closed yet.
     pub is_writing_replies: Cell<bool>,
-    /// It counts towards `--max-connections`.
+    /// Whether the connection has logged in, and therefore counts towards `--max-connections`.
     is_counted: Cell<bool>,
     accepted_at: Instant,
-    /// When a connection that is closing or stopping is reset.
+    /// The time at which the connection is reset if it is still open. It is set when the connection
+    /// begins to close or the gateway begins to stop.
     deadline: Cell<Option<Instant>>,
 }
 
@@ -52,12 +58,13 @@ impl Connection {
         }
     }
 
-    /// Whether it is open without an accepted login.
+    /// Whether the connection is open and Iggy has not accepted a login on it yet.
     pub fn is_stranger(&self) -> bool {
         !self.is_counted.get() && !self.daemon.is_ending()
     }
 
-    /// Takes the node's next bytes, which may accept the login.
+    /// Examines the next bytes from the node. If they accept the login, the connection starts to
+    /// count towards `--max-connections`, and is reset if it exceeds that limit.
     pub fn observe_replies(&self, bytes: &[u8]) {
         self.gate.borrow_mut().observe_replies(bytes);
         if self.gate.borrow().is_logged_in() && !self.is_counted.replace(true) {
@@ -68,7 +75,8 @@ impl Connection {
         }
     }
 
-    /// Whether the daemon still waits for its requests. If not, the connection is reset.
+    /// Returns whether the daemon still waits for the replies to its requests. If it has given up,
+    /// or may have done so during a stall of this thread, the connection is reset.
     pub fn confirm_daemon_waits(&self) -> bool {
         if self.shard.has_stalled() {
             self.reset_after_stall();
@@ -83,7 +91,8 @@ impl Connection {
         self.daemon.fail(());
     }
 
-    /// A reset that the gateway has chosen, which the operator should know of.
+    /// Resets the connection on the gateway's own initiative, and reports the cause to the operator
+    /// in the log and the metrics.
     pub fn reset_for(&self, cause: ResetCause, why: &str) {
         if !self.daemon.is_ending() {
             self.shard.counters().resets(cause).add(1);
@@ -98,19 +107,23 @@ impl Connection {
         self.reset_for(ResetCause::Stalled, why);
     }
 
-    /// The daemon ends the connection once it has read everything. Until then its socket must be
-    /// read, because closing a socket with unread bytes would drop the unsent ones.
+    /// Closes the connection gracefully: aborts the node's socket, and shuts down writing on the
+    /// daemon's socket. The daemon closes its end once it has read everything. Until then the
+    /// gateway must keep reading, because closing a socket that has unread data makes the kernel
+    /// discard the unsent data too.
     pub fn close(&self) {
         if !self.node.is_ending() {
             self.node.fail(());
             self.set_deadline(Instant::now());
-            // It fails only for a socket that has ended already.
+            // The error is ignored, because the shutdown fails only if the socket has already
+            // ended.
             let end_writing = |fd| with_socket(fd, |socket| socket.shutdown(Shutdown::Write).ok());
             self.daemon.fd().and_then(end_writing);
         }
     }
 
-    /// Applies the time limits, and a request to stop.
+    /// Enforces the connection's time limits. While the gateway is stopping, it also closes the
+    /// connection as soon as no reply is outstanding. The thread's timer calls this regularly.
     pub fn tick(&self, now: Instant) {
         let login_timeout = self.shard.options().login_timeout;
         if self.is_waiting_for_node.get() {

@@ -1,8 +1,11 @@
-//! The threads of `tidegate gateway`. Each is pinned, has a runtime, and shares only counters.
+//! The worker threads (shards) of `tidegate gateway`, which forward connections from daemons to
+//! Iggy nodes. Each thread is pinned to a core and has its own runtime. The only data that the
+//! threads change together are counters.
 //!
-//! A thread gets accepted sockets through its mailbox and runs one task for each. The task shakes
-//! hands and dials the node ([`opening`]), and then forwards both directions ([`relay`]). One timer
-//! enforces the time limits of all connections ([`connection`]).
+//! A thread receives accepted sockets through its mailbox, and runs one task for each. The task
+//! performs the handshake and connects to the node ([`opening`]), and then forwards data in both
+//! directions ([`relay`]). One timer per thread enforces the time limits of all its connections
+//! ([`connection`]).
 
 mod connection;
 mod opening;
@@ -34,40 +37,44 @@ use crate::gateway::counters::{GatewayCounters, ResetCause, ShardCounters};
 use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::shard::pin;
 
-/// The connections without an accepted login, over all threads. A further one replaces the oldest
-/// of the host that has the most, so a stranger who opens many cannot lock a daemon out.
+/// The maximum number of strangers, which are connections that have not logged in yet. It is
+/// divided among the threads. At the limit, a new connection replaces the oldest one from the host
+/// that has the most, so an attacker who opens many connections cannot lock a daemon out.
 pub(crate) const MAX_STRANGERS: usize = 512;
-/// The least of them that one thread allows.
+/// Each thread allows at least this many strangers, however many threads share `MAX_STRANGERS`.
 const MIN_STRANGERS_PER_SHARD: usize = 16;
-/// The accepted sockets that may wait for a thread.
+/// The number of accepted sockets that may wait for one thread to pick them up.
 const MAILBOX_CAPACITY: usize = 256;
-/// The interval of the timer.
+/// How often each thread checks the time limits of its connections.
 const TICK: Duration = Duration::from_millis(100);
-/// A thread that has not run for this long resets its connections. If the whole machine was paused,
-/// the reset of a daemon that gave up may have been lost. This is the shortest default of `settle`.
+/// A thread that has not run for this long resets all of its connections. A daemon may have timed
+/// out its requests in the meantime, and if the whole machine was paused, the daemon's TCP reset
+/// may have been lost. The value is the shortest default of `settle`, the time for which a mirror
+/// assumes that an abandoned request can still take effect.
 const STALL: Duration = Duration::from_secs(2);
 
-/// What the operator has chosen.
+/// The settings of a gateway, from its command line.
 pub(crate) struct GatewayOptions {
-    /// `host:port` of the only nodes that may be dialled.
+    /// The `host:port` of each node that the gateway may connect to. It refuses all other
+    /// addresses.
     pub nodes: Vec<String>,
     pub node_tls: Option<Tls>,
-    /// From accepting a connection until Iggy has accepted its login.
+    /// The time limit from accepting a connection until Iggy has accepted its login.
     pub login_timeout: Duration,
     pub max_connections: u64,
-    /// One for each thread.
+    /// The CPUs to which the threads are pinned. One thread is started for each entry.
     pub cpus: Vec<u16>,
 }
 
-/// A connection on its way to a thread.
+/// A connection that the listener has accepted, and hands to one of the threads.
 pub(crate) struct Accepted {
     pub socket: std::net::TcpStream,
     pub peer: SocketAddr,
-    /// The current certificate, if the gateway serves TLS.
+    /// The TLS configuration with the current certificate, if the gateway serves TLS.
     pub tls: Option<Arc<ServerConfig>>,
 }
 
-/// What all threads read.
+/// The settings and counters that all threads of the gateway share.
 struct Common {
     options: GatewayOptions,
     counters: Arc<GatewayCounters>,
@@ -76,7 +83,7 @@ struct Common {
     is_stopping: AtomicBool,
 }
 
-/// The running threads.
+/// The handle with which the listener gives connections to the gateway's threads, and stops them.
 pub(crate) struct GatewayShards {
     common: Arc<Common>,
     mailboxes: Vec<ChannelSender<Accepted>>,
@@ -119,13 +126,13 @@ impl GatewayShards {
         self.common.counters.clone()
     }
 
-    /// The time from which the threads count their ticks.
+    /// When the gateway started. Each thread's `ticked_at` counter is relative to this time.
     pub fn started(&self) -> Instant {
         self.common.started
     }
 
-    /// Gives a connection to the thread that has the fewest. If that thread is too far behind to
-    /// take it, the connection is closed.
+    /// Gives a connection to the thread that has the fewest connections. If that thread's mailbox
+    /// is full, the connection is closed.
     pub fn assign(&self, accepted: Accepted) {
         let shards = self.common.counters.shards.iter().zip(&self.mailboxes);
         if let Some((counters, mailbox)) = shards.min_by_key(|(of, _)| of.connections.value()) {
@@ -137,12 +144,13 @@ impl GatewayShards {
         }
     }
 
-    /// Whether a thread has ended without a request to stop.
+    /// Whether a thread has ended although it was not asked to stop.
     pub fn has_failed(&self) -> bool {
         self.threads.iter().any(JoinHandle::is_finished)
     }
 
-    /// Lets the requests in flight be answered, closes every connection, and ends the threads.
+    /// Shuts down gracefully: waits a limited time for the replies to the requests in flight,
+    /// closes every connection, and joins the threads.
     pub fn stop(self) -> io::Result<()> {
         self.common.is_stopping.store(true, Ordering::Relaxed);
         let join = |thread: JoinHandle<_>| {
@@ -152,12 +160,12 @@ impl GatewayShards {
     }
 }
 
-/// What the tasks of one thread share.
+/// The state of one thread, which all of its tasks share.
 struct Shard {
     common: Arc<Common>,
     index: usize,
     resolver: Rc<Resolver>,
-    /// In the order of their arrival.
+    /// The thread's open connections, from the oldest to the newest.
     connections: RefCell<Vec<Rc<Connection>>>,
     ticked_at: Cell<Instant>,
     ticked_at_wall: Cell<SystemTime>,
@@ -200,9 +208,11 @@ impl Shard {
         self.common.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Whether the thread has just come back from a long stall, which its timer has not seen yet.
+    /// Whether the thread's timer last fired more than `STALL` ago, which means that the thread has
+    /// just resumed after a long stall.
     fn has_stalled(&self) -> bool {
-        // The monotonic clock stands still while the machine is suspended.
+        // The wall clock is checked too, because the monotonic clock does not advance while the
+        // machine is suspended.
         self.ticked_at.get().elapsed() > STALL
             || self.ticked_at_wall.get().elapsed().is_ok_and(|time| time > STALL)
     }
@@ -231,7 +241,8 @@ impl Shard {
         for stranger in &strangers {
             *by_host.entry(stranger.peer.ip()).or_insert(0_usize) += 1;
         }
-        // Of equal maxima the last one wins, so the oldest must come last.
+        // `max_by_key` returns the last of several equal maxima, so the list is reversed to get the
+        // oldest connection.
         if let Some(oldest) = strangers.iter().rev().max_by_key(|open| by_host[&open.peer.ip()]) {
             let why = format!("{limit} connections of one shard wait for a login");
             oldest.reset_for(ResetCause::Crowded, &why);

@@ -1,4 +1,8 @@
-//! The handshake between a daemon and a gateway, and the gateway's dial of the node.
+//! Opens a connection through a gateway. This file has both sides of the handshake: the daemon
+//! names an Iggy node, and the gateway connects to that node and reports the result.
+//!
+//! The gateway answers only after it has tried the node, so a daemon never mistakes a running
+//! gateway for a running node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,22 +24,24 @@ use crate::shard::driver::tcp;
 use crate::shard::driver::tls::Session;
 use crate::shard::driver::transport::{HandshakeError, Transport};
 
-/// A peer that is gone without a reset is given up after this long. A daemon's pings cannot show
-/// that, because only the daemon waits for their replies.
+/// The gateway drops a connection after this long if the daemon has vanished without a TCP reset,
+/// for example in a power failure. It needs TCP keepalive for that: the daemon's pings let only the
+/// daemon detect a dead peer, because only the daemon waits for their replies.
 const DEAD_PEER: Duration = Duration::from_secs(120);
-/// The reads for which a refused client may go on sending.
+/// After a refusal, the gateway reads and discards the client's data at most this many times before
+/// it closes the socket. Closing at once could destroy the refusal before the client has read it.
 const READS_AFTER_REFUSAL: usize = 8;
 
-/// Both sides of a connection whose handshake is complete.
+/// The two sockets of a connection whose handshake has succeeded.
 pub(super) struct Opened {
     pub daemon: Transport,
     pub node: Transport,
 }
 
-/// Why a daemon is not connected.
+/// Why a handshake did not end with a connection to the node.
 enum Failure {
     Refused(Refusal, String),
-    /// The daemon cannot be told.
+    /// The connection itself has failed, so no refusal can be sent on it.
     Lost(String),
 }
 
@@ -51,7 +57,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// The daemon's side: sends the hello, and reads the answer.
+/// Performs the daemon's side of the handshake: sends the hello, and reads the gateway's answer.
 pub(in crate::shard::driver) async fn greet(
     transport: &mut Transport,
     hello: &Hello,
@@ -78,10 +84,11 @@ async fn read_message(transport: &mut Transport) -> Result<(Prefix, Box<[u8]>), 
     Ok((prefix, body))
 }
 
-/// The gateway's side. After `None`, the sockets are closed.
+/// Performs the gateway's side of the handshake, which includes connecting to the node. If it
+/// returns `None`, the handshake has failed and the sockets are closed.
 pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<Opened> {
     let Accepted { socket, peer, tls } = accepted;
-    // A connection can be displaced before its task first runs.
+    // The connection may have been reset to make room for a newer one before this task first ran.
     if connection.daemon.is_ending() {
         return None;
     }
@@ -101,7 +108,7 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
     };
     match connect.await {
         Ok((node, reached)) => {
-            // After a failure, the relay finds the socket ended.
+            // A failed write needs no handling here, because the relay will find the socket closed.
             let _ = daemon.write_all(Answer::Connected(reached).encode()).await;
             return Some(Opened { daemon, node });
         }
@@ -116,7 +123,7 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
                 }
             }
         }
-        // A probe of the port ends like this too.
+        // This is logged only at debug level, because a health check of the port also ends here.
         Err(Failure::Lost(why)) => tracing::debug!(%peer, why, "a handshake was not completed"),
     }
     daemon.close(&connection.daemon);
@@ -137,7 +144,8 @@ fn no_tls_session(error: HandshakeError) -> Failure {
 async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, SocketAddr), Failure> {
     let (shard, wanted) = (&connection.shard, &hello.node);
     let Some(node) = shard.options().nodes.iter().find(|node| same_address(node, wanted)) else {
-        // Anyone can choose the address in this text, so it must not ask to add it unchecked.
+        // Any client can choose the address that this message quotes, so the message must not
+        // advise the operator to allow that address without checking it.
         let why = format!(
             "it may not dial {wanted}, which is not among its --to addresses; add that address \
              only if it is a node of this cluster"
@@ -188,9 +196,11 @@ async fn connect(
     };
     let session = connection.shard.options().node_tls.as_ref().map(|tls| tls.begin(node));
     let session = session.transpose().map_err(|error| tls_failure(&error.why))?;
-    // With `SO_LINGER` 0 the kernel drops unsent requests, even if the gateway is killed. It also
-    // drops those that the node has not taken for long: if our host has lost its network, the
-    // daemon may have given them up, and its reset may have been lost.
+    // A request that the daemon has abandoned must not reach the node later. With `SO_LINGER` set
+    // to 0, the kernel discards unsent requests when the socket closes, even if the gateway is
+    // killed. With `TCP_USER_TIMEOUT`, it also discards them if the node has not taken them within
+    // `STALL`. That covers a network outage of this host, during which the daemon may have timed
+    // out and its reset may have been lost.
     let options = SocketOptions {
         linger: Some(Duration::ZERO),
         user_timeout: Some(STALL),
@@ -215,8 +225,10 @@ fn unreachable(node: &str, why: &str) -> Failure {
     Failure::Refused(Refusal::NodeUnreachable, format!("it cannot reach {node}: {why}"))
 }
 
-/// Sets the options of a daemon's socket, whose TCP handshake has measured the path. The receive
-/// buffer is left to autotuning, because older kernels keep a small window if it is set now.
+/// Sets the options of a socket that was accepted from a daemon. Its TCP handshake has already
+/// measured the round trip, from which the congestion control is chosen. The receive buffer is left
+/// to the kernel's autotuning, because older kernels keep a small window if its size is set on an
+/// established connection.
 fn prepare(fd: RawFd, can_enlarge_send_buffer: bool) -> io::Result<()> {
     tcp::select_congestion_control(fd, &CongestionControl::Auto);
     if can_enlarge_send_buffer {

@@ -1,8 +1,11 @@
-//! Forwards an open connection: it unpacks requests for the node, and packs replies for the daemon.
+//! Forwards the data of an open connection through a gateway. It unpacks the daemon's requests for
+//! the node, and packs the node's replies for the daemon.
 //!
-//! A mirror relies on one rule: a request that the daemon has given up is not appended after
-//! `settle`. A daemon gives up by resetting its socket, but the bytes that had arrived before stay
-//! readable. So every write to the node directly follows a check of the daemon's socket.
+//! After a timeout, a mirror waits for `settle`, reads the destination's end offset, and resends
+//! what is missing. If the gateway delivered the old request after that, the messages would be
+//! duplicated. A daemon abandons its requests by resetting its socket, but the bytes that arrived
+//! before the reset stay readable at the gateway. The gateway therefore checks the daemon's socket
+//! immediately before every write to the node.
 
 use std::io;
 use std::pin::pin;
@@ -21,13 +24,14 @@ use crate::shard::driver::packing::{BlockReader, BlockWriter};
 use crate::shard::driver::socket::{self, with_socket};
 use crate::shard::driver::transport::{Transport, bytes_of};
 
-/// The read buffer between two replies, which is all that an idle connection holds.
+/// The size of the read buffer between replies. An idle connection keeps only this small buffer,
+/// and a larger one is allocated while a long reply arrives.
 const IDLE_BUFFER: usize = 8 << 10;
-/// The start of a reply waits at most this long for the rest of its block, so that a slow node does
-/// not look like a silent one.
+/// The start of a reply waits at most this long for enough data to fill its block, and is then sent
+/// anyway. The daemon would otherwise mistake a slow node for one that does not answer.
 const MAX_HOLD: Duration = Duration::from_millis(100);
 
-/// Runs the connection to its end, and closes both sockets.
+/// Forwards data in both directions until the connection ends, and then closes both sockets.
 pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Opened) {
     let to_node = node.writing_through(CheckedWriter { connection });
     let running = daemon.run(
@@ -42,7 +46,8 @@ pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Op
         },
         async |to_daemon| match forward_replies(connection, &mut node, to_daemon).await {
             Ok(()) => connection.close(),
-            // The gateway has ended the node's socket itself, and the daemon may still be reading.
+            // The gateway itself has closed the node's socket. The daemon may still be reading the
+            // last replies, so its socket must not be reset.
             Err(_) if connection.node.is_ending() => {}
             Err(_) => connection.reset(),
         },
@@ -52,7 +57,8 @@ pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Op
     node.close(&connection.node);
 }
 
-/// Returns when the daemon's socket has ended.
+/// Unpacks the daemon's requests and writes them to the node, until the daemon's socket ends or an
+/// error occurs.
 async fn forward_requests(
     connection: &Connection,
     mut daemon: impl AsyncReadRent,
@@ -69,7 +75,8 @@ async fn forward_requests(
         let admitted = gate.borrow_mut().admit(&bytes, shard.is_stopping());
         bytes.truncate(admitted.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?);
         if is_node_open && let Err(error) = node.write_all(bytes).await.0 {
-            // A node that has closed may have said why, and the other direction passes that on.
+            // If the node has closed the connection, it may have sent the reason first. That is not
+            // treated as an error, so that `forward_replies` can still deliver the reason.
             if !connection.node.fd().is_some_and(socket::has_ended) {
                 return Err(error);
             }
@@ -79,7 +86,8 @@ async fn forward_requests(
     Ok(())
 }
 
-/// Returns `Ok` when the node has closed its socket, and all that it sent is written.
+/// Packs the node's replies and writes them to the daemon. Returns `Ok` once the node has closed
+/// its socket and everything that it sent has been written.
 async fn forward_replies(
     connection: &Connection,
     node: &mut Transport,
@@ -105,7 +113,8 @@ async fn forward_replies(
             if outcome.is_none() {
                 blocks.release_held();
                 release_at = None;
-                // The read is in flight and must not be dropped, so a failure makes it fail too.
+                // The read from the node is still in flight and must not be dropped. A failed write
+                // therefore resets the connection, which makes that read fail too.
                 match blocks.write_to(&mut daemon).await {
                     Ok(len) => _ = counters.packed.add(len),
                     Err(_) => connection.reset(),
@@ -134,10 +143,12 @@ async fn forward_replies(
     }
 }
 
-/// Writes to the node's socket, but only while the daemon waits for the replies.
+/// Writes to the node's socket, but only after checking that the daemon has not abandoned the
+/// connection.
 ///
-/// The write is a system call of its own. Through the ring it would start only after the thread's
-/// other tasks, and the daemon could give up in between.
+/// It writes with a direct system call instead of io_uring. A write that is submitted to the ring
+/// would start only after the thread's other tasks have run, and the daemon could give up between
+/// the check and the write.
 struct CheckedWriter<'a> {
     connection: &'a Connection,
 }
@@ -152,7 +163,8 @@ impl CheckedWriter<'_> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 sent => return sent,
             }
-            // The other direction has borrowed the socket, so the wait uses a second descriptor.
+            // `forward_replies` has borrowed the node's socket for reading, so this waits on a
+            // duplicate of the file descriptor until the socket is writable.
             let twin = TcpStream::from_std(with_socket(fd, |socket| socket.try_clone())?.into())?;
             connection.is_waiting_for_node.set(true);
             let waited = twin.writable(false).await;
