@@ -1,6 +1,9 @@
-//! What a [`ClusterPlan`] does not say about reaching a cluster: TLS, gateways, congestion control,
-//! and where the credentials come from. References are kept as written, so that the driver can read
-//! their files again.
+//! The settings for reaching a cluster that [`ClusterPlan`] does not hold: TLS, gateways,
+//! congestion control, and the origin of the credentials. `ClusterPlan` is a released type and
+//! cannot get new fields.
+//!
+//! References such as `${file:/path}` are kept as they were written, so that the driver can read
+//! the file again and pick up a rotated password or certificate.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,6 @@
-//! `[admin]`: the address of the admin interface, its token and its certificate.
+//! Reads the `[admin]` table: the address of the daemon's HTTP admin interface, its bearer token
+//! and its TLS certificate. A command that calls the daemon can read this table alone, so it needs
+//! none of the sources' secrets.
 
 use std::fmt;
 use std::net::SocketAddr;

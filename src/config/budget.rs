@@ -1,5 +1,5 @@
-//! How `max_buffered_bytes` is split: the only home of this arithmetic. Pure; used when the
-//! file is read, at start, and by the shards.
+//! Divides the memory limit `max_buffered_bytes` among the shards and their feeds. The check of the
+//! configuration, the daemon's start and the shards all use these functions, so they always agree.
 //!
 //! ```text
 //! max_buffered_bytes / shards = one shard's part
@@ -9,7 +9,9 @@
 //! └────────────────────┴───────────────┴───────────────┴─────┴───────────────────────────┘
 //! ```
 //!
-//! Many feeds take turns at fewer shares, so no number of partitions is too large for a setting.
+//! The reserve is kept for queries. A feed's share lets it make progress whatever the other feeds
+//! do, and the pool is open only to feeds whose destination accepts data. If there are more feeds
+//! than shares, they take turns, so a memory limit never restricts the number of partitions.
 
 use super::value::show_size;
 

@@ -1,4 +1,6 @@
-//! The keys of a capture that the released `CapturePlan` has no place for.
+//! Reads the further options of a Postgres capture, such as the initial snapshot and failover
+//! slots. They are separate from `CapturePlan` because that is a released type and cannot get new
+//! fields.
 
 use super::TableName;
 use super::postgres::{PostgresPlan, TargetSession};

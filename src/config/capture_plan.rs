@@ -1,4 +1,5 @@
-//! The validated plan of a `kind = "postgres_cdc"` source: plain values, every default filled in.
+//! The validated settings of a `kind = "postgres_cdc"` source, which captures changes through
+//! logical replication. They are plain values, with every default filled in.
 
 use std::fmt;
 use std::sync::Arc;

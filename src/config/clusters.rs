@@ -1,4 +1,5 @@
-//! `[clusters.<key>]`: the addresses and credentials of a cluster.
+//! Reads the `[clusters.<key>]` tables, which give the addresses and credentials of each Iggy
+//! cluster. It also normalizes addresses, so that two spellings of one address compare equal.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,5 +1,5 @@
-//! The keys that say what becomes of a table's columns: which are sent, which become user headers,
-//! and which gives the message id.
+//! Reads the keys that control a table's columns: which columns are sent, which are copied into
+//! user headers of the message, and which one supplies the message id.
 
 use std::fmt;
 

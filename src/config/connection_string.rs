@@ -1,8 +1,9 @@
-//! `connection_string`, in the syntax of Iggy's SDKs:
-//! `iggy[+tcp]://user:password@host:port[?key=value&…]`, or with a token in the place of
-//! `user:password`. Nothing is percent-decoded.
+//! Parses a cluster's `connection_string`, which has the syntax of Iggy's SDKs:
+//! `iggy[+tcp]://user:password@host:port[?key=value&…]`. A token can take the place of
+//! `user:password`. Percent escapes are not decoded.
 //!
-//! A mistake can put any part of the password anywhere, so an error quotes nothing of the text.
+//! Errors never quote the string, because after a typing mistake any part of it may be a part of
+//! the password.
 
 use super::access::{TlsPlan, is_domain};
 use super::clusters::address_problem;

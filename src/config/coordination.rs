@@ -1,4 +1,6 @@
-//! `[coordination]`: the group of daemons that share the sources, and how to reach its etcd.
+//! Reads the `[coordination]` table, which makes the daemon a member of a group of daemons that
+//! share their sources. The table names the group and says how to reach the etcd that coordinates
+//! it.
 
 use std::path::PathBuf;
 use std::time::Duration;

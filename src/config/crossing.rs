@@ -1,8 +1,10 @@
-//! Checks across sources: cycles of mirrors, and two feeds that write to one destination partition.
+//! Checks for conflicts between sources, such as mirrors that form a cycle, two feeds that write to
+//! the same destination partition, or two captures on one replication slot.
 //!
-//! Topics are nodes and `include` entries are edges. Clusters that share an address count as one.
-//! Entries are added in the order of the file. An entry that closes a cycle of any length is
-//! refused, because messages would be copied around it for ever.
+//! To find cycles, it builds a graph in which topics are nodes and `include` entries are edges.
+//! Clusters that share an address count as one. Entries are added in the order of the file, and an
+//! entry that closes a cycle of any length is refused, because messages would be copied around that
+//! cycle for ever.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `[daemon]`: settings of the whole process.
+//! Reads the `[daemon]` table, which has the settings of the whole process, such as the state
+//! directory, the number of shards, the memory limit and the log level.
 
 use std::path::PathBuf;
 use std::time::Duration;

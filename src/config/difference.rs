@@ -1,4 +1,6 @@
-//! What a reload has to do to get from one configuration to another. Pure.
+//! Compares the running configuration with a new one, and lists what a reload must do: which
+//! sources and clusters are new, changed or removed, and which changed keys need a restart of the
+//! daemon. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,13 @@
-//! The direction that `tidegate failback` has given a mirror, which overrules the configuration.
+//! Reads and applies the direction that `tidegate failback` has saved for a mirror. A saved
+//! direction overrides `from` and `to` in the configuration file.
 //!
 //! ```text
 //! <state_dir>/<source>.direction    a `Direction` as JSON
 //! ```
-//! The file names the direction itself, not a reversal. So it means the same whether or not the
-//! operator has swapped `from` and `to` since, and whether or not the renames were swapped too.
+//!
+//! The file stores the direction itself, such as "from west to east", and not the fact that the
+//! mirror was reversed. It therefore keeps its meaning if the operator later swaps `from` and `to`
+//! in the configuration, with or without swapping the renamed topics.
 #![allow(clippy::disallowed_methods, reason = "read with the configuration")]
 
 use std::path::{Path, PathBuf};

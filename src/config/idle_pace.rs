@@ -1,7 +1,8 @@
-//! `idle_interval`, and the periods that follow from it.
+//! Derives from `idle_interval` how often a mirror polls, pings and looks up topics while it has
+//! nothing to copy.
 //!
-//! An idle mirror repeats several kinds of request. One key scales all of them, because the traffic
-//! would hardly fall if any kind kept its rate.
+//! An idle mirror repeats several kinds of request. One key scales all of them, because the idle
+//! traffic would hardly fall if any one kind kept its rate.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

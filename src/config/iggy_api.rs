@@ -1,5 +1,6 @@
-//! `iggy_api` and `api_key` of `[admin]`, and the table `iggy_connector` of each source: what the
-//! admin interface needs to answer as Iggy's connectors runtime does.
+//! Reads the settings that let the admin interface imitate the HTTP API of Iggy's connectors
+//! runtime, so that tools which were written for that runtime keep working. They are `iggy_api` and
+//! `api_key` in `[admin]`, and the `iggy_connector` table of each source.
 
 use std::collections::BTreeMap;
 

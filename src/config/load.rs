@@ -1,5 +1,6 @@
-//! Reads the configuration file and resolves its references. `iggy_connectors::load` and
-//! `direction` are the only other file access in `config`.
+//! Reads the configuration file from disk, and resolves its references to environment variables and
+//! files. The only other code in `config` that accesses files is in `iggy_connectors::load` and
+//! `direction`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! The settings of a mirror that the released `MirrorPlan` has no place for.
+//! The further options of a mirror, such as the copying of consumer offsets and the rate limit.
+//! They are separate from `MirrorPlan` because that is a released type and cannot get new fields.
 
 use std::sync::Arc;
 use std::time::Duration;

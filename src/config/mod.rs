@@ -1,18 +1,18 @@
-//! Configuration: TOML text → tables with positions → validated [`Config`].
+//! Parses and validates the TOML configuration. The result is a [`Config`], also called the *plan*.
 //!
-//! [`Config::parse`] is pure; only [`Config::load`] opens files. Every error carries file, line,
-//! column, key, what was seen, what was expected and what to do, and all errors of a file are
-//! reported together. Unknown keys are refused. `${env:X}` and `${file:/path}` stand for values
-//! kept elsewhere; an error shows the reference as written, never the expanded value.
+//! [`Config::parse`] does no I/O, and [`Config::load`] opens the files. All errors of a file are
+//! reported together, and unknown keys are errors. Each error or warning (a *finding*) gives the
+//! file, line, column and key, what was seen, what was expected and what to do. `${env:X}` and
+//! `${file:/path}` refer to values kept elsewhere. An error shows the reference, never its value.
 //!
-//! * `reader` typed reads from a table, `value` durations and sizes, `secret` references
-//! * `daemon`, `admin`, `coordination`, `clusters`, `sources`, `routing`, `transforms` the tables
-//! * `access` TLS and renewable credentials of a cluster, `connection_string` the SDKs' syntax
-//! * `crossing` checks across sources (loops, two writers of one partition), after `direction`
-//! * `describe` the effective configuration, schema and starter files; `difference` for a reload
-//! * `iggy_connectors` the files of Iggy's connectors runtime, translated to ours
-//! * [`postgres`] connection strings and password files of Postgres
-//! * [`budget`] the arithmetic of `max_buffered_bytes`
+//! `daemon`, `admin`, `coordination`, `clusters`, `sources`, `routing` and `transforms` each read
+//! the table of that name. They build on `reader` for typed values, `value` for durations and
+//! sizes, and `secret` for references. `access` and `connection_string` read how to reach a
+//! cluster, and [`postgres`] how to reach a database. Once `direction` has applied any saved
+//! failback, `crossing` checks for conflicts between sources. [`budget`] divides the memory limit.
+//!
+//! `describe` serves `tidegate config`, `difference` finds what a reload must change, and
+//! `iggy_connectors` translates the files of Iggy's connectors runtime.
 
 pub(crate) mod access;
 mod admin;

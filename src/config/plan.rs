@@ -1,5 +1,6 @@
-//! The validated plan: plain values with every default filled in. Parsing and validation are in the
-//! neighbouring files, so users of the plan need no further checks.
+//! The types of a validated configuration, which the code calls the *plan*. They hold plain values
+//! with every default filled in. The neighbouring files do all parsing and validation, so code that
+//! uses a plan needs no further checks.
 
 use std::collections::BTreeMap;
 use std::fmt;

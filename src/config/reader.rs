@@ -1,11 +1,13 @@
-//! Typed reads from a TOML table, which track each value's position and collect findings.
+//! Reads typed values from a TOML table, and collects errors (findings) with their positions in the
+//! file. The code for every table of the configuration is built on it.
 //!
 //! A read returns `None` for an absent *or* an invalid value. An invalid value also records a
-//! finding, and a document with findings yields no plan, so callers can apply defaults in both
+//! finding, and a document with findings yields no plan, so callers can apply their default in both
 //! cases. Findings never quote an expanded reference or a string of the wrong type, because either
 //! may be a connection string with a password.
 //!
-//! Apply a default with [`Section::or`] or a method built on it, so that `config show` learns it.
+//! Apply a default with [`Section::or`] or a method built on it, so that `config show` can print
+//! it.
 
 use std::cell::RefCell;
 use std::ops::{Range, RangeInclusive};

@@ -1,4 +1,6 @@
-//! `[[sources.<key>.tests]]`: messages and what must become of them. `tidegate check` runs them.
+//! Reads `[[sources.<key>.tests]]`, the tests that users write for their own routing and
+//! transforms. Each gives a sample message and the expected result, such as its destination.
+//! `tidegate check` runs them.
 
 use super::capture_plan::{Expectation, TableName};
 use super::describe::keys;

@@ -1,4 +1,6 @@
-//! The plan of a routed source: the part that every kind shares, and the part that its kind reads.
+//! The validated settings of a routed source, which is any source other than an exactly-once
+//! mirror. They consist of the delivery settings that all kinds of source share, and the settings
+//! of the particular kind.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! `[sources.<key>.routing]` as validated values: which message goes to which stream, topic and
-//! partition, which destinations are admitted, and how they are created.
+//! The validated form of `[sources.<key>.routing]`. It says how each message's stream, topic and
+//! partition are chosen, which destinations are allowed, and how missing ones are created.
 
 use std::time::Duration;
 

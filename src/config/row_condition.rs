@@ -1,4 +1,5 @@
-//! Checks the SQL condition of `tidegate snapshot --where`.
+//! Checks the SQL condition of `tidegate snapshot --where`. The condition is inserted into a query
+//! between parentheses, so it must not be able to close them and change the rest of the query.
 
 use super::sources::postgres_poll::custom_query::lexemes;
 

@@ -1,7 +1,8 @@
-//! References in string values: `${env:NAME}`, `${file:/path}`, and `$${` for a literal `${`.
+//! Expands the references with which a configuration keeps secrets out of its file: `${env:NAME}`
+//! and `${file:/path}`. `$${` stands for a literal `${`.
 //!
-//! An expanded value is never shown: errors carry only the name of the variable or file. Expansion
-//! is not recursive.
+//! An expanded value is never shown, so errors contain only the name of the variable or file.
+//! References within an expanded value are not expanded again.
 
 use crate::secret::Secret;
 

@@ -1,4 +1,5 @@
-//! The patterns by which an `iggy` source selects upstream topics, and the names of their copies.
+//! The patterns with which an `iggy` source selects upstream topics, such as `orders*`, and the
+//! rules that derive the name of each copy from the upstream name.
 
 use std::collections::BTreeSet;
 use std::fmt;

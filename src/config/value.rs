@@ -1,5 +1,6 @@
-//! Durations and sizes as people and Iggy's own files write them. `humantime` and `parse-size` read
-//! them; this module adds the limits and refuses what is ambiguous. An error says what to write.
+//! Parses and formats durations such as `"1m30s"` and sizes such as `"8MiB"`, including the
+//! spellings that Iggy's own files use. The crates `humantime` and `parse-size` do the parsing.
+//! This module adds limits, refuses ambiguous values, and tells the user what to write instead.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! The text of a finding, and the helpers that quote and suggest values in it.
+//! Helps to word configuration errors. An error says what was seen, what was expected and what to
+//! do. The helpers quote a value without exposing credentials, and suggest the nearest valid word
+//! for a misspelling.
 
 use super::secret;
 

@@ -1,4 +1,4 @@
-//! Connection strings by themselves, and in a cluster's table.
+//! Tests the parsing of connection strings, both alone and within a `[clusters.<key>]` table.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

@@ -1,7 +1,8 @@
-//! The effective configuration: the keys of a valid file, and the defaults that were applied.
+//! Builds the effective configuration that `tidegate config show` prints: the keys of a valid file,
+//! together with the defaults that were applied.
 //!
-//! A value is masked unless `keys.toml` gives its key a type that may be shown. A value that a
-//! reader took as a credential is masked whatever its type.
+//! To keep secrets out of the output, every value is masked unless `keys.toml` gives its key a type
+//! that may be shown. A value that was read as a credential is masked whatever its type.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};

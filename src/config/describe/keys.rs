@@ -1,7 +1,9 @@
-//! Reads `keys.toml`, the description of every key. The file explains its own notation.
+//! Reads `keys.toml`, the built-in file that describes every configuration key. That file explains
+//! its own notation.
 //!
-//! Every start needs the names of the keys, so the file is only split into lines for them. The
-//! descriptions are parsed as TOML when [`TABLES`] is first used.
+//! Every start of the daemon needs the names of the keys, but not their descriptions. To keep the
+//! start fast, the names are found by splitting the file into lines, and the descriptions are
+//! parsed as TOML only when [`TABLES`] is first used.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -1,8 +1,10 @@
-//! Describes configurations: the effective one, the JSON Schema, and a starter file for each kind.
+//! Produces the output of `tidegate config`: the effective configuration, the JSON Schema, and a
+//! starter file for each kind of source.
 //!
-//! The readers own every value: they [`Record`] each default as they apply it. `keys.toml` lists
-//! the keys that they accept, describes each, and says whether its value may be shown. The tests
-//! hold its types, words and defaults against the readers.
+//! Defaults are defined only in the code that reads each table (the readers), which reports each
+//! default to a [`Record`] as it applies it. `keys.toml` lists the keys that the readers accept,
+//! describes each, and says whether its value may be shown. Tests check that the types, enumerated
+//! values and defaults in `keys.toml` agree with the readers.
 
 mod effective;
 pub(crate) mod keys;

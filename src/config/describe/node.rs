@@ -1,6 +1,7 @@
-//! A configuration as a tree that keeps the order of its keys, and its text as TOML and JSON.
+//! Represents a configuration as a tree, and prints it as TOML or JSON.
 //!
-//! The order matters: transforms apply in it, and static values are sent in it.
+//! The tree keeps keys in their original order, because the order has a meaning: transforms are
+//! applied in it, and the fields of a static value are sent in it.
 
 use std::time::Duration;
 

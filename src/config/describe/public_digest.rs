@@ -1,7 +1,9 @@
-//! The digest of a source that the members of a group compare.
+//! Computes a digest of each source's configuration. The daemons of a group compare these digests,
+//! to make sure that they mean the same source before they share it.
 //!
-//! It is stored in etcd, so it covers only what `config show` prints, which has no secret. It
-//! leaves out defaults, so that a release with a new key agrees with the one before.
+//! The digest is stored in etcd, so it covers only what `config show` prints, which contains no
+//! secret. It leaves out defaults, so that a release that adds a key computes the same digest as
+//! the release before it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

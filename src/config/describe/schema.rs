@@ -1,4 +1,5 @@
-//! The JSON Schema of a configuration file, in draft-07, which editors of TOML read.
+//! Generates the JSON Schema of a configuration file, with which editors complete and check keys.
+//! It uses draft-07, which is the version that TOML editors read.
 
 use std::sync::LazyLock;
 

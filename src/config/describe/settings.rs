@@ -1,8 +1,8 @@
-//! The meaning of a configuration's keys, as a reload compares it.
+//! Computes a digest of each key's value, so that a reload can tell which keys have changed.
 //!
-//! Each key has a digest of its value, with references replaced and defaults applied. So layout,
-//! comments, the order of keys and a default that is written out make no difference, and a new
-//! secret does. A key that is added to the readers needs no code here.
+//! The digest is taken after references are resolved and defaults are applied. Reformatting the
+//! file, reordering its keys or writing out a default is therefore not a change, but a new password
+//! in a referenced file is. A new configuration key needs no code here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Holds `keys.toml` against the readers, and the effective configuration against the plan.
+//! Checks that `keys.toml` agrees with the code that reads the configuration, and that the
+//! effective configuration agrees with the plan that the daemon runs.
 
 mod manual;
 

@@ -1,4 +1,5 @@
-//! The keys that every connector file has: its identity, destination, routing and transforms.
+//! Translates the keys that all of Iggy's connector files have in common: the connector's identity,
+//! destination, routing and transforms. `plugins` translates the keys of each particular plug-in.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Reads `config_dir`, and chooses the active version of each source.
+//! Reads the connector files in the runtime's `config_dir`. A source may have several versions
+//! there, and this chooses the one that is marked active, or else the highest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! What the runtime sees besides its own file: variables, the working directory and other files.
+//! Gives the translation the inputs that Iggy's runtime uses besides its own file: environment
+//! variables, the `.env` file, the working directory and other files. Files are read through a
+//! trait, so that tests can supply them from memory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,7 @@
-//! Takes the keys out of one table of Iggy's files, each overridden by its variable. What is left
-//! at the end is unknown. Findings name no value, because any string may be a secret.
+//! Reads the keys of one table in Iggy's files. As in Iggy, an environment variable overrides the
+//! key that it names. Each key is removed as it is read, so the keys that remain at the end can be
+//! reported as unknown. Errors and warnings never quote a value, because any string may be a
+//! secret.
 
 use std::cell::RefCell;
 

@@ -1,4 +1,5 @@
-//! Gives the translation this process's files and variables, and the network.
+//! Runs the translation of Iggy's files with the real file system, environment variables and
+//! network. The rest of `iggy_connectors` does no I/O itself.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::io::ErrorKind;

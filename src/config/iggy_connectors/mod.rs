@@ -1,9 +1,10 @@
-//! Translates the files and variables of Iggy's connectors runtime to a configuration of ours.
+//! Translates the configuration of Iggy's connectors runtime into a Tidegate configuration, so that
+//! Tidegate can replace that runtime without any change to its files or environment variables.
 //!
-//! `runtime` reads the runtime's file, `directory` or `provider` finds the connectors, and
-//! `connector` and `plugins` turn each into a source. They build a `tree` whose text the ordinary
-//! reader loads in `validate`, so everything that this mode does has a native key. Only `load` does
-//! I/O.
+//! `runtime` reads the runtime's main file. `directory` or `provider` finds the connectors, and
+//! `connector` and `plugins` turn each one into a source. The result is a `tree`, which `validate`
+//! prints as TOML and loads like any other configuration file. Everything that this mode can do is
+//! therefore also available through Tidegate's own keys. Only `load` does I/O.
 
 mod connector;
 mod directory;

@@ -1,4 +1,6 @@
-//! `config_type = "http"`: the request for the active connectors, and the reply as connector files.
+//! Supports `config_type = "http"`, with which Iggy's runtime gets its connectors from an HTTP
+//! server instead of a directory. It requests the active connectors, and converts the JSON reply
+//! into the same form as connector files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

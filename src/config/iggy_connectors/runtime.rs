@@ -1,4 +1,5 @@
-//! The runtime's own file: the cluster, the state directory, the HTTP interface and the log.
+//! Translates the main file of Iggy's connectors runtime, which configures the Iggy cluster, the
+//! state directory, the HTTP interface and logging.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The translation of files in memory. Nothing here connects or listens.
+//! Tests the translation of Iggy's connector files. The files are held in memory, and no test opens
+//! a socket.
 
 mod provider;
 

@@ -1,4 +1,6 @@
-//! `[transforms]` of a connector. Ours have Iggy's keys, but refuse the keys that Iggy ignores.
+//! Translates a connector's `[transforms]` table. Tidegate's transforms have the same keys as
+//! Iggy's, but Iggy ignores unknown keys and Tidegate refuses them, so the translation removes
+//! those.
 
 use super::input::Input;
 use super::tree::{Item, Value};

@@ -1,5 +1,6 @@
-//! A TOML tree in which every value knows where the user wrote it. The translation moves values
-//! from the trees of Iggy's files into one of ours, so an error in ours can name their place.
+//! A TOML tree in which every value remembers the file position or the environment variable that it
+//! came from. The translation moves values from Iggy's files into a Tidegate configuration, so an
+//! error in the result can still point to the place where the user wrote the value.
 
 use std::collections::BTreeMap;
 

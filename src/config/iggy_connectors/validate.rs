@@ -1,5 +1,6 @@
-//! Has the ordinary reader load a translation. Its findings are moved to the user's own files, and
-//! a source with an error is left out, so that the others can run.
+//! Validates a translated configuration by loading it like an ordinary Tidegate file. Errors and
+//! warnings are mapped back to their places in the user's own files. A source that has an error is
+//! left out, so that the other sources can still run.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The two syntaxes of a connection string, as libpq reads them.
+//! Splits a Postgres connection string into its parameters. It accepts both of libpq's syntaxes:
 //!
 //! ```text
 //! postgresql://user:password@host:port,host:port/database?parameter=value&…      %XX escapes

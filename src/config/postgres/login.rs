@@ -1,5 +1,7 @@
-//! The parts of a login that [`PostgresPlan`] has no field for, because a released struct cannot
-//! grow. They follow the name in `application_name`, each after a NUL, which no parameter contains.
+//! Carries further start-up parameters of a Postgres login, such as `options`.
+//!
+//! [`PostgresPlan`] is a released type and cannot get new fields, so these parameters are appended
+//! to its `application_name`. Each is preceded by a NUL character, which no parameter can contain.
 
 use super::PostgresPlan;
 

@@ -1,12 +1,14 @@
-//! Postgres connection settings: libpq's connection strings, as a URI or as `key=value` pairs, and
-//! its password file.
+//! Reads the settings for connecting to Postgres, in the formats of libpq: a connection string, as
+//! a URI or as `key=value` pairs, and the password file.
 //!
-//! [`PostgresPlan::parse`] is pure: it reads neither files nor the environment. Of libpq's
-//! variables only `PGPASSFILE` is used, in [`PostgresPlan::with_passfile`]. Every parameter is
-//! either used or refused with advice. Errors never contain values, which may hold a password.
+//! [`PostgresPlan::parse`] reads neither files nor the environment. Of libpq's environment
+//! variables only `PGPASSFILE` is used, in [`PostgresPlan::with_passfile`]. No parameter is
+//! silently ignored: each is either used or refused with advice. Errors never contain values, which
+//! may hold a password.
 //!
-//! * `conninfo` the two syntaxes; `parameters` what the values mean; `passfile` password files;
-//!   `roots` the default root certificate; `login` the further start-up parameters
+//! `conninfo` parses the two syntaxes, and `parameters` interprets the values. `passfile` reads the
+//! password file, `roots` finds the default root certificate, and `login` carries further start-up
+//! parameters.
 
 mod conninfo;
 mod login;

@@ -1,5 +1,6 @@
-//! Interprets connection parameters. The table lists every parameter of libpq: each is used,
-//! accepted if its value matches the fixed behaviour, or refused.
+//! Interprets the parameters of a Postgres connection string. A table lists every parameter that
+//! libpq knows. Each is either supported, accepted only with the value that describes what Tidegate
+//! does anyway, or refused.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;

@@ -1,9 +1,9 @@
-//! The password file: `host:port:database:user:password`, one line each, the first that matches
-//! counts.
+//! Looks up a password in libpq's password file (`~/.pgpass`). Each line has the form
+//! `host:port:database:user:password`, and the first line that matches is used.
 //!
-//! `*` stands for anything, `\:` and `\\` for themselves, `#` begins a comment line, and an
-//! unescaped `:` ends the password. A Unix socket matches as `localhost` and by its directory.
-//! A file that others may read is not used.
+//! A `*` matches anything, `\:` and `\\` are a literal colon and backslash, and `#` begins a
+//! comment line. An unescaped `:` ends the password. A Unix socket matches both `localhost` and its
+//! directory. A file that other users can read is ignored.
 
 use std::path::{Path, PathBuf};
 

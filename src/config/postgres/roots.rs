@@ -1,9 +1,11 @@
-//! libpq's default root certificate file, `~/.postgresql/root.crt`, for a connection without
-//! `sslrootcert`.
+//! Applies libpq's default root certificate file, `~/.postgresql/root.crt`, to a connection that
+//! does not set `sslrootcert`.
 //!
-//! `verify-ca` trusts that file alone, as in libpq. Where libpq's rule would lock out a connection
-//! that works without the file, it is relaxed: `verify-ca` falls back to the system's authorities
-//! with a finding, `verify-full` trusts both, and `require` checks nothing and warns.
+//! With `sslmode=verify-ca`, only that file is trusted, as in libpq. In three cases libpq's rule
+//! would break a connection that otherwise works, so Tidegate is more lenient. If the file is
+//! missing, `verify-ca` falls back to the system's authorities and reports that. `verify-full`
+//! trusts both the file and the system's authorities. `require` does not check the certificate even
+//! if the file exists, and warns about it.
 
 use std::path::{Path, PathBuf};
 

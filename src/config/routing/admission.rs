@@ -1,4 +1,6 @@
-//! `[….routing.admission]`, `[….routing.circuit_breaker]` and `[….routing.topic_defaults]`.
+//! Reads three tables below `[sources.<key>.routing]`. `admission` limits the destinations to which
+//! messages may be routed, `circuit_breaker` says when to suspend sends to a failing destination,
+//! and `topic_defaults` gives the options of the topics that Tidegate creates.
 
 use std::time::Duration;
 

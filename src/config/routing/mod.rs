@@ -1,7 +1,8 @@
-//! `[sources.<key>.routing]`, or `stream` and `topic` of a source with one destination.
+//! Reads where a source's messages go: either the `[sources.<key>.routing]` table, or the keys
+//! `stream` and `topic` of a source that has a single destination.
 //!
-//! [`admission`] reads which destinations are allowed and how they are created; [`reachability`]
-//! warns of destinations that no message can reach.
+//! [`admission`] reads which destinations are allowed and how they are created. [`reachability`]
+//! warns about destinations that no message can reach.
 
 pub(super) mod admission;
 pub(super) mod moves;

@@ -1,4 +1,6 @@
-//! `routing.on_row_moved`: what the old place of a row is told when an UPDATE moves the row.
+//! Reads `routing.on_row_moved`. An UPDATE can change the columns that choose a row's topic or
+//! partition. This key decides whether the old topic or partition then gets a DELETE, so that its
+//! consumers do not keep a stale row.
 
 use crate::config::reader::{Section, words};
 use crate::config::{DeliveryPlan, Operations, PartitionBy};

@@ -1,4 +1,5 @@
-//! `message_prefixes` of a capture, and the destination of each prefix.
+//! Reads `message_prefixes` of a capture, which selects by prefix the messages of
+//! `pg_logical_emit_message` that are delivered. It also reads the destination of each prefix.
 
 use super::{check_cap, read_destination};
 use crate::batch::TopicName;

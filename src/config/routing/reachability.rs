@@ -1,4 +1,5 @@
-//! Warnings about destinations that a routing names and that no message can reach.
+//! Warns about destinations that the routing names but that no message can reach, for example an
+//! allowlist entry that no row can match.
 
 use super::TableEntry;
 use crate::config::DeliveryPlan;

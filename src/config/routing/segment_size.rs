@@ -1,4 +1,5 @@
-//! `topic_defaults.segment_size`, and its relation to `max_topic_size`.
+//! Reads `topic_defaults.segment_size`, the size of the log segments of the topics that Tidegate
+//! creates, and checks it against Iggy's limits and `max_topic_size`.
 
 use crate::config::TopicDefaults;
 use crate::config::reader::{Section, words};

@@ -1,4 +1,6 @@
-//! What each kind of source can do. Code outside the sources asks this instead of comparing kinds.
+//! Describes what each kind of source can do, such as which admin commands it accepts and in which
+//! unit it measures lag. Other code should ask these capabilities instead of testing for particular
+//! kinds, so that a new kind needs no changes there.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! The keys that every routed source has: destination cluster, batching, retries, transforms.
+//! Reads the keys that all routed sources have in common, which say how messages are delivered to
+//! Iggy: the destination cluster, batching, retries and transforms.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "file"`: the lines of the files that match a list of globs.
+//! Reads the settings of a `kind = "file"` source, which follows the files that match a list of
+//! globs and sends each line as a message.
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! `[sources.<key>]` of `kind = "http"`: a path that accepts webhooks.
+//! Reads the settings of a `kind = "http"` source, which accepts webhooks on a URL path.
 //!
-//! [`listener`] reads the keys that the sources of one address share, [`signature`] the table
-//! `signature`, and [`endpoints`] the secret paths.
+//! [`listener`] reads the keys that all sources on one address share, [`signature`] reads how
+//! requests are signed, and [`endpoints`] reads additional secret paths.
 
 pub(crate) mod endpoints;
 pub(crate) mod listener;

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "iggy"`: the topics of a mirror, its timing and its policies.
+//! Reads the settings of a `kind = "iggy"` source, which mirrors topics from one Iggy cluster to
+//! another: its topics, its timing and its policies for errors.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,6 @@
-//! `[sources.<key>]` of `kind = "iggy"` with `transforms` or `routing`: a routed mirror.
+//! Reads the settings of a routed mirror, which is a `kind = "iggy"` source that has `transforms`
+//! or `routing`. Such a source must decode each message, so it runs as a routed source, and the
+//! keys that only the exactly-once mirror supports are refused.
 
 #[cfg(test)]
 pub(crate) mod tests;

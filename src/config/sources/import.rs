@@ -1,4 +1,5 @@
-//! `import_state`: the state file of Iggy's connectors runtime that a new source continues from.
+//! Reads `import_state`, which names a state file of Iggy's connectors runtime. A new source
+//! continues from the position in that file, so that a migration to Tidegate does not start over.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,9 @@
-//! `[sources.<key>]`: the table of source kinds, and the readers of keys that several kinds have.
+//! Reads the `[sources.<key>]` tables. This file lists the kinds of source, and reads the keys that
+//! several kinds have in common.
 //!
-//! Each kind has one file here. Every kind but the mirror is *routed*: [`delivery`] reads the keys
-//! that say how its messages reach Iggy, and its own file reads the rest.
+//! Each kind has its own file here. Every kind except the mirror is *routed*, which means that each
+//! message gets its destination individually. For those kinds, [`delivery`] reads the keys that say
+//! how messages reach Iggy, and the kind's own file reads the rest.
 
 pub(super) mod capabilities;
 pub(super) mod delivery;

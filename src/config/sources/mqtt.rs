@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "mqtt"`: the broker, the session and the subscriptions.
+//! Reads the settings of a `kind = "mqtt"` source: the broker to connect to, the options of the
+//! session, and the subscriptions.
 
 mod filter;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "plugin"`: a source in a shared library.
+//! Reads the settings of a `kind = "plugin"` source, whose code is in a shared library that the
+//! user supplies.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of the kinds that poll a server over HTTP: the keys that they share.
+//! Reads the keys that are common to the sources which poll a server over HTTP (Elasticsearch and
+//! InfluxDB), such as the URL, the login and the polling interval.
 
 pub(crate) mod elasticsearch;
 pub(crate) mod influxdb;

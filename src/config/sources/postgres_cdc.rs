@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "postgres_cdc"`: the database, the captured tables and the payload.
+//! Reads the settings of a `kind = "postgres_cdc"` source, which captures changes through logical
+//! replication: the database, the tables to capture, and the format of the payload.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
-//! `[sources.<key>]` of `kind = "postgres_poll"`: the tables, their order, and what happens to a
-//! row after it is delivered. The connection, payload and routing keys are those of a capture.
+//! Reads the settings of a `kind = "postgres_poll"` source, which finds new rows by querying tables
+//! repeatedly. They name the tables, the column that orders their rows, and what happens to a row
+//! after it is delivered. The keys for the connection, the payload and the routing are the same as
+//! for `postgres_cdc`.
 
 pub(crate) mod custom_query;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `[sources.<key>]` of `kind = "random"`: a generator of messages.
+//! Reads the settings of a `kind = "random"` source, which generates test messages.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Source names, and the keys of a random source.
+//! Tests the rules for the names of sources, and the keys of a `random` source.
 
 use super::random::RandomPlan;
 use super::*;

@@ -1,7 +1,8 @@
-//! `[sources.<key>.transforms.encode]`: the `avro` and `proto` schemas of Iggy's connectors.
+//! Reads `[sources.<key>.transforms.encode]`, which encodes payloads in the `avro` or `proto`
+//! format of Iggy's connectors.
 //!
-//! An Avro schema is read only as far as writing needs it. The parser of `apache-avro` is not used,
-//! because it panics on an invalid alias.
+//! Only those parts of an Avro schema are read that are needed for encoding. The parser of the
+//! `apache-avro` crate is not used, because it panics on an invalid alias.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The transforms that edit the fields of a JSON object.
+//! Reads the settings of the transforms that edit the fields of a JSON payload, such as
+//! `add_fields`, `update_fields` and `filter_fields`.
 
 use regex::Regex;
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! Writes a TOML value as JSON text, with the key order and the digits of the file.
+//! Converts a TOML value from the configuration into JSON text. Keys keep their order, and a
+//! floating-point number keeps the digits with which it was written.
 
 use serde_json::Value;
 use toml::Spanned;

@@ -1,4 +1,6 @@
-//! Warns of transforms that name what a message cannot have, or that can let a field through.
+//! Warns about transforms that are valid but probably do not do what the user wants. Examples are a
+//! transform that names a field which no message can have, and one that removes a field from a row
+//! but leaves it in the row's old values.
 
 use super::fields::{Edit, FieldTransform, TextPattern};
 use super::route::Selector;

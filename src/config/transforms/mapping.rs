@@ -1,8 +1,11 @@
-//! A route's `mapping_url`, and the JSON document that it serves. The command line fetches it.
+//! Reads the `mapping_url` of a route transform, and parses the JSON document that this URL serves.
+//! The document maps the values of a field to destinations, as in this example:
 //!
 //! ```text
 //! {"user.created": "users", "order.placed": {"stream": "commerce", "topic": "orders"}}
 //! ```
+//!
+//! The download itself is in `workers::mapping`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

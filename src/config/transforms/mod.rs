@@ -1,9 +1,10 @@
-//! `[sources.<key>.transforms]`: what is done to each payload, in the order of the file.
+//! Reads `[sources.<key>.transforms]`, the steps that are applied to each payload in the order in
+//! which the file lists them.
 //!
-//! [`route`] reads the transform that chooses the destination, and [`mapping`] the document behind
-//! its `mapping_url`. [`fields`] reads the transforms that edit a JSON object, whose keys are those
-//! of Iggy's connectors, [`json`] turns their TOML values into JSON, and [`path`] reads the paths
-//! of nested fields.
+//! [`route`] reads the transform that chooses the destination, and [`mapping`] reads the document
+//! behind its `mapping_url`. [`fields`] reads the transforms that edit a JSON object, which have
+//! the same keys as in Iggy's connectors. [`json`] turns their TOML values into JSON, and [`path`]
+//! reads the paths of nested fields.
 
 pub(super) mod encode;
 pub(super) mod fields;

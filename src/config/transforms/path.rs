@@ -1,4 +1,5 @@
-//! The path of a nested field: object keys joined by dots, or a list of literal keys.
+//! Reads the path of a nested JSON field. It is written either with dots, as in `"user.id"`, or as
+//! a list of keys, which allows a key to contain a dot.
 
 use toml::Spanned;
 use toml::de::DeValue;

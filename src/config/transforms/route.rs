@@ -1,5 +1,5 @@
-//! `[sources.<key>.transforms.route]`: a field or a header chooses the destination, and another
-//! one the partition.
+//! Reads `[sources.<key>.transforms.route]`. This transform chooses each message's destination from
+//! one of its fields or headers, and can take the partition key from another.
 
 use std::collections::BTreeMap;
 use std::fmt;

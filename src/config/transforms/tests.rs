@@ -1,4 +1,4 @@
-//! The keys of the transforms, and fetched mappings.
+//! Tests the keys of the transforms, and the parsing of documents from a `mapping_url`.
 
 use std::sync::Arc;
 

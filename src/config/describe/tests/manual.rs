@@ -1,8 +1,8 @@
-//! Generates the manual's tables of keys from `keys.toml`.
+//! Generates the manual's tables of configuration keys from `keys.toml`.
 //!
-//! A table follows a line such as `<!-- keys: iggy -->`, which names tables of `keys.toml`, or
-//! single keys as `iggy.on_bad_record`. A table's name stands for the keys that are written in it
-//! and that no such line names singly.
+//! Each generated table follows a marker such as `<!-- keys: iggy -->`. A marker names tables of
+//! `keys.toml`, or single keys such as `iggy.on_bad_record`. A table's name stands for all keys
+//! that are written in that table, except those that some marker names individually.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Iggy's `elasticsearch` source, which may keep its position in a JSON file of its own.
+//! Translates the settings of Iggy's `elasticsearch` source. That source may keep its position in a
+//! JSON file of its own, which then takes precedence over the runtime's state.
 
 use super::{Input, Payload, Source};
 use crate::config::iggy_connectors::tree::Item;

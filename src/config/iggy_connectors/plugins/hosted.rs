@@ -1,4 +1,5 @@
-//! Any other plug-in, which is hosted with its own library and its `plugin_config` as it is.
+//! Translates a connector for which Tidegate has no built-in source. It becomes a `kind = "plugin"`
+//! source, which loads the connector's own library and passes it `plugin_config` unchanged.
 
 use std::path::{Path, PathBuf};
 

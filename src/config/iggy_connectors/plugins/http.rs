@@ -1,4 +1,5 @@
-//! Iggy's `http` source: webhooks on a named path and on secret endpoints.
+//! Translates the settings of Iggy's `http` source, which accepts webhooks on a named path and on
+//! secret endpoints.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Iggy's `iggy` source: a mirror of one topic.
+//! Translates the settings of Iggy's `iggy` source into a mirror of one topic.
 
 use super::{Input, Payload, Source, put_retries};
 use crate::config::iggy_connectors::tree::{Item, Value};

@@ -1,4 +1,5 @@
-//! Iggy's `influxdb` source, whose keys are those of `kind = "influxdb"` but for the retries.
+//! Translates the settings of Iggy's `influxdb` source. Apart from those for retries, its keys are
+//! the same as those of `kind = "influxdb"`.
 
 use super::{Input, Payload, Source, put_retries};
 

@@ -1,6 +1,8 @@
-//! `[plugin_config]`: one file for each of Iggy's source plug-ins that is a kind of source here.
+//! Translates a connector's `[plugin_config]` table. There is one file for each of Iggy's source
+//! plug-ins that Tidegate replaces with a built-in source, and `hosted` handles all others.
 //!
-//! Each writes out Iggy's defaults, so that a change of ours does not change a translated source.
+//! Each translation writes out Iggy's defaults explicitly, so that a translated source keeps its
+//! behaviour if one of Tidegate's defaults changes.
 
 mod elasticsearch;
 mod hosted;

@@ -1,4 +1,5 @@
-//! Iggy's `mqtt` source, which has a list of filters and one destination.
+//! Translates the settings of Iggy's `mqtt` source, which subscribes to a list of topic filters and
+//! sends all messages to one destination.
 
 use super::{Input, Payload, Source};
 use crate::config::iggy_connectors::tree::{Item, Value};

@@ -1,4 +1,5 @@
-//! Iggy's `postgres` source, which is `postgres_poll` or `postgres_cdc` by its `mode`.
+//! Translates the settings of Iggy's `postgres` source. Depending on its `mode`, it becomes a
+//! `postgres_poll` or a `postgres_cdc` source.
 
 use super::{Input, Payload, Source, put_retries};
 use crate::config::iggy_connectors::tree::{Item, Value};

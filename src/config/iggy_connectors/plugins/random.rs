@@ -1,4 +1,5 @@
-//! Iggy's `random` source, whose keys and defaults are those of `kind = "random"`.
+//! Translates the settings of Iggy's `random` source, which has the same keys and defaults as
+//! `kind = "random"`.
 
 use super::{Input, Payload, Source};
 

@@ -1,4 +1,5 @@
-//! The HTTP provider, whose replies are in memory.
+//! Tests the translation of connectors that come from an HTTP provider, using replies that are held
+//! in memory.
 
 use super::*;
 use crate::config::SystemSecrets;

@@ -1,4 +1,4 @@
-//! Prefixes, their destinations, and the keys that conflict with them.
+//! Tests `message_prefixes`, the destination of each prefix, and the keys that conflict with them.
 
 use crate::config::{Config, RoutedPlan, SystemSecrets};
 

@@ -1,6 +1,7 @@
-//! `endpoints` of a webhook source: secret paths, each with its own authentication.
+//! Reads the `endpoints` of a webhook source. An endpoint is an additional secret path, `/e/<id>`,
+//! which has its own authentication.
 //!
-//! The id is a credential, so no message names it.
+//! The id is itself a credential, so no error message quotes it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
-//! The keys of a webhook source that belong to its address, and the checks across sources.
+//! Reads the keys of a webhook source that configure its listening socket, such as the address, TLS
+//! and timeouts. Several sources can share one address, so it also checks that they agree on these
+//! keys and do not conflict with each other or with the admin interface.
 
 use std::collections::BTreeSet;
 use std::fmt;

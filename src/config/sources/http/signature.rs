@@ -1,4 +1,5 @@
-//! The table `signature` of a webhook source: the scheme and its secret.
+//! Reads the `signature` table of a webhook source, which gives the scheme with which the sender
+//! signs its requests, such as GitHub's or Stripe's, and the shared secret.
 
 use std::fmt;
 use std::time::Duration;

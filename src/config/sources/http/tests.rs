@@ -1,4 +1,4 @@
-//! The keys of `kind = "http"`, and the checks across sources.
+//! Tests the keys of a `kind = "http"` source, and the checks for conflicts between such sources.
 
 use super::signature::Scheme;
 use super::*;

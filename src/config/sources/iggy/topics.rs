@@ -1,4 +1,5 @@
-//! `include`, `exclude`, the prefixes and `max_topics` of an `iggy` source.
+//! Reads the keys that choose which topics an `iggy` source mirrors and what their copies are
+//! called: `include`, `exclude`, the name prefixes and `max_topics`.
 
 use std::collections::BTreeMap;
 

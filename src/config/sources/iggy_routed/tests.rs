@@ -1,4 +1,5 @@
-//! The keys of a routed mirror, and the circles that it must not close.
+//! Tests the keys of a routed mirror, and that it is refused if its messages would return to a
+//! topic that it reads.
 
 use crate::batch::TopicName;
 use crate::config::{Config, RoutedPlan, SystemSecrets};

@@ -1,4 +1,5 @@
-//! MQTT topic filters: their syntax, the topics that they match, and their overlaps.
+//! Parses MQTT topic filters such as `sensors/+/temperature`, matches topics against them, and
+//! detects whether two filters overlap.
 
 /// The longest filter in bytes, which bounds the checkpoint.
 const MAX_BYTES: usize = 512;

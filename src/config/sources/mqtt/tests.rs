@@ -1,4 +1,4 @@
-//! The keys of an MQTT source, and its topic filters.
+//! Tests the keys of an MQTT source, and the parsing and matching of topic filters.
 
 use super::*;
 use crate::config::{Config, SystemSecrets};

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "elasticsearch"`: the index, the query and the order.
+//! Reads the keys that only a `kind = "elasticsearch"` source has: the index, the query, and the
+//! fields by which documents are ordered.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! `[sources.<key>]` of `kind = "influxdb"`: the query, its cursor and the payload.
+//! Reads the keys that only a `kind = "influxdb"` source has: the query, the position at which it
+//! starts, and how a row becomes a payload.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! The text of an InfluxDB query: its placeholders, and what patterns tell about it.
+//! Examines the user's InfluxDB query, and fills in its placeholders such as `$cursor` and
+//! `$limit`. The query is not parsed. Pattern matching finds the few facts that the source needs,
+//! such as whether the query aggregates several points into one row.
 
 use std::sync::LazyLock;
 use std::time::Duration;

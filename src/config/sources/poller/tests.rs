@@ -1,4 +1,4 @@
-//! The keys of the sources that poll over HTTP.
+//! Tests the keys of the Elasticsearch and InfluxDB sources.
 
 use super::*;
 use crate::config::{Config, RoutedPlan, SystemSecrets};

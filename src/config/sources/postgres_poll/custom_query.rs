@@ -1,9 +1,11 @@
-//! Splits a `custom_query` into SQL text and placeholders, so that values can be bound.
+//! Splits a `custom_query` into SQL text and placeholders, so that values can be bound as
+//! parameters.
 //!
-//! The source runs the query as a subquery, and orders and limits its rows itself. Two forms would
-//! lose rows there, and are rewritten: `> $offset` becomes `>=`, which keeps the rows that tie with
-//! the last one read, and a final `LIMIT $limit` is removed. A subquery that selects the next rows
-//! after `$offset` loses its `LIMIT` too.
+//! The source runs the user's query as a subquery, and applies its own ordering and limit. Two
+//! common forms would lose rows that way, and are rewritten. `> $offset` becomes `>=`, so that rows
+//! with the same value as the last one read are not skipped. A final `LIMIT $limit` is removed. A
+//! nested subquery that selects the next rows after `$offset` has its `LIMIT` removed too, because
+//! it could return the same rows for ever.
 
 use crate::config::TableName;
 use crate::config::reader::{Words, short, words};

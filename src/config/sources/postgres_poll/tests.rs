@@ -1,4 +1,4 @@
-//! The keys of a polling source, and its `custom_query`.
+//! Tests the keys of a `postgres_poll` source, and the rewriting of its `custom_query`.
 
 use super::*;
 use crate::config::{Config, OnAdmissionFailure, SystemSecrets};
