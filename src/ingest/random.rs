@@ -1,7 +1,8 @@
-//! `kind = "random"`: generated messages for one topic, to try a pipeline or to load it.
+//! The `kind = "random"` source, which generates messages for one topic. It serves to try out a
+//! pipeline or to put load on it.
 //!
-//! Message number `n` is a function of `n` and a seed that is saved before the first message. A
-//! message that is repeated after a crash therefore has the same id and payload.
+//! Message number `n` depends only on `n` and on a seed that is saved before the first message is
+//! sent. A message that is sent again after a crash therefore has the same id and payload.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

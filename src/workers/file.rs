@@ -1,4 +1,6 @@
-//! The reader thread of a file source. It lists, opens and reads files, and decides nothing.
+//! The worker thread of a file source. It lists, opens and reads files at the source's request,
+//! because these calls can block and a shard must not. The source in `ingest::file` makes all
+//! decisions.
 
 pub(crate) mod archive;
 mod candidates;

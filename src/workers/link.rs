@@ -1,4 +1,6 @@
-//! The thread that performs the requests of a routed mirror at its upstream, and decides nothing.
+//! The worker thread of a routed mirror. It holds the connection to the upstream Iggy cluster and
+//! performs the requests that the source asks for. The source in `ingest::iggy_routed` makes all
+//! decisions.
 
 use std::io;
 use std::sync::Arc;

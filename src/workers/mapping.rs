@@ -1,4 +1,5 @@
-//! Fetches the `mapping_url` of route transforms. Blocks.
+//! Downloads the documents that route transforms name in `mapping_url`, which map the values of a
+//! field to destinations. These functions block, so a shard must not call them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

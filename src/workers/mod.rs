@@ -1,4 +1,6 @@
-//! The threads that do a source's I/O when it blocks or needs another runtime.
+//! The worker threads, which do the I/O that a shard cannot do, because it would block or because
+//! its library needs the tokio runtime. A source sends a request to its worker, and later receives
+//! the result as an event:
 //!
 //! ```text
 //! source ── Action::Worker ──▶ WorkerHandle ──▶ worker thread
@@ -6,7 +8,8 @@
 //!    └── SourceEvent::Worker ◀── mailbox ◀── Port ◀──┘
 //! ```
 //!
-//! The control thread starts the workers, so they do not inherit a shard's pinning.
+//! The control thread starts the workers. A thread that a shard started would inherit the shard's
+//! CPU affinity, and compete with it for that core.
 
 #![allow(clippy::disallowed_methods, reason = "workers have clocks, files, sockets and threads")]
 

@@ -1,6 +1,8 @@
-//! The thread that holds the connection of an MQTT source, and decides nothing.
+//! The worker thread of an MQTT source, which holds the connection to the broker. The source in
+//! `ingest::mqtt` makes all decisions.
 //!
-//! It reads only on request and writes meanwhile, so pings and acknowledgements pass while the
+//! The thread reads from the socket only when the source asks for more, which gives backpressure.
+//! It writes independently of that, so pings and acknowledgements still reach the broker while the
 //! source has no room for messages.
 
 use std::io;

@@ -1,4 +1,5 @@
-//! The thread that performs the HTTP requests of a polling source, and decides nothing.
+//! The worker thread of an Elasticsearch or InfluxDB source, which performs its blocking HTTP
+//! requests. The source in `ingest::poller` makes all decisions.
 
 use std::io::{self, Read};
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Tracks which requests wait for the ack of which destination.
+//! Tracks which destinations have yet to acknowledge the messages of each webhook request, so that
+//! a request can be answered as soon as all of its own messages are in Iggy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The messages in the body of one request.
+//! Splits the body of a webhook request into messages, and gives each its id. The body is either
+//! one message, or has one message on each line that is not blank.
 
 use std::convert::Infallible;
 

@@ -1,11 +1,13 @@
-//! Reads the state file of Iggy's `http` source, which lists endpoints and has no position.
+//! Imports the state file of Iggy's `http` source connector. Unlike other state files it holds no
+//! position, but lists the secret endpoints and whether each was revoked:
 //!
 //! ```text
 //! [{id: [id, auth_type, secret, hmac_header, hmac_prefix, expires_at,
 //!        "Static" | "Dynamic", "Active" | {"Revoked": [reason, seconds]}]}]
 //! ```
 //!
-//! Ids and secrets are credentials, so an error names an endpoint by its number.
+//! The ids and secrets are credentials, so an error identifies an endpoint only by its number in
+//! the list.
 
 use rmpv::Value;
 

@@ -1,13 +1,14 @@
-//! `kind = "http"`: turns the requests that a listener has accepted into messages, and decides
-//! their replies.
+//! The webhook source (`kind = "http"`). It turns the requests that a listener in `workers::http`
+//! has accepted into messages, and decides the reply to each request.
 //!
 //! ```text
 //! Reserve ─▶ Reserved ─▶ Submit ─▶ admitted, appended ─▶ acked by Iggy ─▶ Delivered
 //!                           └────▶ Refused, Unavailable, Empty, TooLarge
 //! ```
 //!
-//! A webhook has no position, so a reply follows its ack without a save. It does not wait for the
-//! ack barrier either: a destination that is stuck delays only the requests that are routed to it.
+//! A webhook has no position to save, so a request is answered as soon as Iggy has acknowledged its
+//! messages. It does not wait for earlier batches to be acknowledged either. A destination that is
+//! stuck therefore delays only the requests that are routed to it.
 
 mod acks;
 mod body;

@@ -1,7 +1,8 @@
-//! The endpoints that a webhook source keeps in its checkpoint: those that were registered with
-//! Iggy's runtime, and the ids that are revoked.
+//! The secret endpoints that a webhook source keeps in its checkpoint: those that were imported
+//! from Iggy's connectors runtime, and the ids of revoked ones.
 //!
-//! The configuration wins over a registered endpoint, and a revocation wins over both, for good.
+//! If the configuration defines an endpoint with the same id as an imported one, the configuration
+//! is used. A revocation overrides both, and is permanent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

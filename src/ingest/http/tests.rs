@@ -1,4 +1,5 @@
-//! Bodies and the tracking of acks. The simulator and tests/e2e run the whole source.
+//! Tests the splitting of bodies and the tracking of acks. The webhook source as a whole is tested
+//! by the simulator and in `tests/e2e`.
 
 use super::*;
 use crate::fanout::destinations::DestId;

@@ -1,8 +1,9 @@
-//! Turns the bytes from a broker into packets, with the codecs of the two client crates.
+//! Decodes the bytes from an MQTT broker into packets, using the codecs of the client crates for
+//! MQTT 3.1.1 and MQTT 5.
 //!
-//! The framing is done here, so that a PUBLISH which is too large or malformed still has a topic
-//! and an id, and the connection outlives it. The buffer holds one packet of `max_packet_bytes`
-//! and one read at most.
+//! This module finds the packet boundaries itself. It can therefore still read the topic and the
+//! packet id of a PUBLISH that is too large or malformed, skip that packet, and keep the
+//! connection. The buffer holds at most one packet of `max_packet_bytes` and the data of one read.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,5 @@
-//! Turns the packets for a broker into bytes, with the codecs of the two client crates.
+//! Encodes the packets that are sent to an MQTT broker, using the codecs of the client crates for
+//! MQTT 3.1.1 and MQTT 5.
 
 use bytes::{Bytes, BytesMut};
 use rumqttc_v4 as v4;

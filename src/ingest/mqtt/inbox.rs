@@ -1,7 +1,9 @@
-//! The messages of an MQTT source, from their arrival until their acknowledgement is due.
+//! Holds the messages of an MQTT source from their arrival until they can be acknowledged to the
+//! broker.
 //!
-//! MQTT requires acknowledgements in the order of arrival, so they follow whole batches. A message
-//! that is skipped is acknowledged with the batch that it would have joined.
+//! MQTT requires acknowledgements in the order of arrival, so they are released for one whole batch
+//! at a time, oldest batch first. A message that is skipped keeps its place in that order: it is
+//! acknowledged with the batch that it would have joined.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

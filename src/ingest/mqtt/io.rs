@@ -1,4 +1,5 @@
-//! What an MQTT source and its worker send to each other, alike for both protocol versions.
+//! The requests and events that an MQTT source and its worker thread exchange. They are the same
+//! for MQTT 3.1.1 and MQTT 5.
 
 use bytes::Bytes;
 

@@ -1,13 +1,17 @@
-//! `kind = "mqtt"`: a subscriber that acknowledges a message only after Iggy has.
+//! The MQTT source (`kind = "mqtt"`). It subscribes to a broker, and acknowledges a message to the
+//! broker only after Iggy has acknowledged it. The connection goes through these phases:
 //!
 //! ```text
 //! Closed ─▶ Dialing ─▶ Saving ─▶ Connecting ─▶ Open ─▶ Closing ─▶ Closed
 //! ```
 //!
-//! The broker's session is the position, so an acknowledgement waits for no save. This file runs
-//! the connection, [`session`] the subscriptions, and [`inbox`] the messages. The worker uses the
-//! codecs of the client crates and not their event loops, which cannot ping without reading, skip
-//! a packet, or change the filters of a session from an earlier process.
+//! The broker's session records which messages are still unacknowledged, so the source has no
+//! position to save before it acknowledges one. This file manages the connection, [`session`] the
+//! subscriptions, and [`inbox`] the messages.
+//!
+//! The worker uses only the codecs of the MQTT client crates. Their event loops cannot ping without
+//! also reading, skip a bad packet, or change the filters of a session that an earlier process
+//! made.
 
 pub(crate) mod decode;
 pub(crate) mod encode;

@@ -1,8 +1,11 @@
-//! What the broker holds for a source: whether its session has lasted, and its subscriptions.
+//! Tracks the session that the broker keeps for an MQTT source: which subscriptions it has, and
+//! whether it was lost, in which case messages may be missing.
 //!
-//! A CONNECT may replace a lost session by an empty one, which the next CONNECT finds present. So
-//! every filter is saved as unconfirmed before a CONNECT, and is subscribed again after a crash.
-//! That save also notes the CONNECT. If its answer is never saved, a gap is recorded in doubt.
+//! If the broker has lost the session, a CONNECT creates an empty one. Should the daemon crash at
+//! that point, the next CONNECT would find a session present and not notice the loss. Before each
+//! CONNECT, the source therefore saves every filter as unconfirmed, so that it subscribes again
+//! after a crash. The same save notes that a CONNECT is under way. If the broker's answer is never
+//! saved, the source cannot tell whether the session survived, and records a possible gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The source against a scripted worker, and the decoder on any bytes.
+//! Tests the MQTT source against a scripted worker, and the decoder on arbitrary bytes.
 
 use bytes::Bytes;
 use proptest::prelude::*;

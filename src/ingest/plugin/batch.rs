@@ -1,4 +1,6 @@
-//! The messages of one poll of a plug-in, on their way into the feed's batches.
+//! Holds the messages that one poll of a plug-in has returned, and appends them to the feed's
+//! batches. They may fill several batches, but the plug-in's position advances only past all of
+//! them together.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -1,4 +1,5 @@
-//! Takes over the state that a plug-in has saved under Iggy's connectors runtime.
+//! Imports the state that a plug-in has saved under Iggy's connectors runtime, so that the plug-in
+//! continues from the same position under Tidegate.
 
 use super::{Position, wire};
 use crate::config::{Abi, PluginPlan};

@@ -1,4 +1,5 @@
-//! What a plug-in source and the thread that supervises its child process send to each other.
+//! The calls and answers that a plug-in source exchanges with the worker thread that supervises the
+//! plug-in's child process.
 
 use super::symbols::IncompatibleAbi;
 use crate::plugin_abi::Reply;

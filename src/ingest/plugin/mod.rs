@@ -1,4 +1,5 @@
-//! `kind = "plugin"`: decides which call a plug-in gets next. A worker makes the calls.
+//! The plug-in source (`kind = "plugin"`). It decides which call the plug-in gets next, and the
+//! worker in `workers::plugin` makes that call in a child process.
 //!
 //! ```text
 //! save ─▶ Load ─▶ Open ─▶ Commit again ─▶ Poll ─▶ appended ─▶ acked ─▶ saved ─▶ Commit
@@ -6,8 +7,10 @@
 //!                                          └──────────────────────────────────────┘
 //! ```
 //!
-//! One batch exists at a time. A plug-in cannot be told to go back, so a rewind ends its process,
-//! and the next one opens at the saved state.
+//! After opening, the commit of the saved state is repeated, because a crash may have prevented it.
+//! Only one of the plug-in's batches is in progress at a time. A plug-in has no call for returning
+//! to an earlier position, so to rewind, the source ends the child process and opens a new one at
+//! the saved state.
 
 mod batch;
 pub(crate) mod import;

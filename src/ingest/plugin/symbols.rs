@@ -1,4 +1,5 @@
-//! Tells a library's interface from its ELF symbol table, because loading it would run its code.
+//! Finds out which plug-in interface a shared library implements, by reading its ELF symbol table.
+//! The library is not loaded for this, because loading it would run its code.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Decodes what a plug-in returns, and refuses whatever Iggy would not take.
+//! Decodes and validates the replies of a plug-in. A message that Iggy would reject, for example
+//! because its headers are too large, is refused here before it can enter a batch.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

@@ -1,4 +1,6 @@
-//! Counts the rows behind the cursor, and reports those that were missed.
+//! Detects rows that a polling source has missed because they appeared too late. From time to time
+//! it asks the server to count the rows behind the cursor, and reports in the status if there are
+//! more than were read.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The checkpoint of a poller, and its conversion from version 1.
+//! The stored format of the position of an Elasticsearch or InfluxDB source. Checkpoints of version
+//! 1 are converted when they are read.
 
 use std::collections::BTreeSet;
 

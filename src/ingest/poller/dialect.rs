@@ -1,4 +1,6 @@
-//! What differs between polled servers: the requests for a page and a count, and their replies.
+//! The `Dialect` trait, which hides the differences between the servers that can be polled. A
+//! dialect builds the requests for a page of rows and for a count of rows, and parses their
+//! replies.
 
 use std::collections::VecDeque;
 use std::fmt::Display;

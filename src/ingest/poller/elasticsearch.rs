@@ -1,7 +1,9 @@
-//! The search API of Elasticsearch and OpenSearch.
+//! Polls Elasticsearch and OpenSearch through their search API, paging with `search_after`.
 //!
-//! Documents are sorted by millisecond, tie-breaker, sequence number and index. Only documents of
-//! different shards can sort equally, and `search_after` always names a complete group of them.
+//! Documents are sorted by their timestamp in milliseconds, the tie-breaker field, their sequence
+//! number and their index. Documents in different shards of an index can still sort equally.
+//! `search_after` is therefore only set to a group of equal documents that has been read
+//! completely, so that none of them is skipped.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;

@@ -1,4 +1,4 @@
-//! The fuzz target of a polled server's replies.
+//! The fuzz target for the parsing of replies from Elasticsearch and InfluxDB.
 
 use serde::de::IgnoredAny;
 

@@ -1,4 +1,5 @@
-//! Turns the state of Iggy's Elasticsearch and InfluxDB connectors into a checkpoint.
+//! Converts the saved state of Iggy's Elasticsearch and InfluxDB connectors into a checkpoint, so
+//! that a migrated source continues where the connector stopped.
 
 use serde_json::Value;
 

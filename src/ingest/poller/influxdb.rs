@@ -1,8 +1,10 @@
-//! The query APIs of InfluxDB 2 and 3.
+//! Polls InfluxDB 2 and InfluxDB 3 through their query APIs.
 //!
-//! The user's query orders rows by time alone, so the rows of one time form a group, and a row is
-//! known by the hash of its cells. If the server refuses a long range, the query is given an end.
-//! Such a window halves with each refusal, and doubles when it has been read.
+//! The user's query orders rows only by time, so rows with the same time may arrive in any order.
+//! To know which of them were already sent, the source identifies each row by a hash of its cells.
+//!
+//! If the server refuses to scan a long time range, the source adds an end time to the query. This
+//! window is halved after each refusal, and doubled after it has been read successfully.
 
 mod flux;
 mod sql;

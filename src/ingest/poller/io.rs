@@ -1,4 +1,5 @@
-//! What a polling source and its worker send to each other: one request at a time, and its answer.
+//! The HTTP request that a polling source gives to its worker thread, and the answer that it gets
+//! back. Only one request is outstanding at a time.
 
 /// A POST of JSON to the configured server.
 #[derive(Debug)]

@@ -1,12 +1,14 @@
-//! `kind = "elasticsearch"` and `kind = "influxdb"`: sources that query a server page by page.
+//! The Elasticsearch and InfluxDB sources, which find new rows by querying a server page by page.
+//! When a poll is due, the source reserves memory for the reply (a credit) and sends a query:
 //!
 //! ```text
 //! due ─▶ credit ─▶ query ─▶ (worker) ─▶ answer ─▶ page ─▶ batch
 //! ```
 //!
-//! The worker only performs requests ([`io`]). A [`dialect`] writes them and reads the replies,
-//! [`pager`] sizes them, [`scan`] decides where they begin and which rows are new, and [`source`]
-//! does the rest: pacing, memory and batches.
+//! A worker thread performs the HTTP requests ([`io`]). A [`dialect`] builds the requests for one
+//! kind of server and parses its replies. [`pager`] chooses the size of each page, and [`scan`]
+//! decides where a page begins and which of its rows are new. [`source`] handles timing, memory and
+//! batches.
 
 mod audit;
 mod checkpoint;

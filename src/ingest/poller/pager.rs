@@ -1,4 +1,6 @@
-//! Sizes each request so that the server accepts it, its reply fits, and it makes progress.
+//! Chooses how many rows each request of a polling source asks for. The page must be small enough
+//! for the server to accept it and for the reply to fit `max_reply_bytes`, but large enough to get
+//! past rows that sort equally.
 
 use super::dialect::{Cause, Dialect, IsSent, Page, Place, Span, body_of, shown};
 use super::io::Answer;

@@ -1,7 +1,10 @@
-//! Applies the [cursor rule](crate::ingest::cursor) to rows that are ordered by time.
+//! Decides where each query of a polling source begins and which rows are new, by applying the
+//! [cursor rule](crate::ingest::cursor) to rows that are ordered by time.
 //!
-//! A pass reads from the settled place to the newest row. No server proves that a time is final, so
-//! rows are final once a row that is newer by the look-back has been seen.
+//! A row may become visible after rows with a later time, and no server can prove that this will
+//! not happen. A time therefore counts as settled only once the source has seen a row that is newer
+//! by at least `look_back`. Each pass reads from the settled position to the newest row, and skips
+//! the rows that it has already sent.
 
 use std::collections::VecDeque;
 use std::time::Duration;

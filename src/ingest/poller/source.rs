@@ -1,7 +1,8 @@
-//! The source that polls a server in any [dialect](super::dialect).
+//! The `Source` implementation that polls a server in any [dialect](super::dialect). It schedules
+//! the requests, and appends the new rows to the feed's batches.
 //!
-//! One request is outstanding, and `max_reply_bytes` are reserved for it. A failed request is
-//! retried by the feed, with its back-off.
+//! One request is outstanding at a time, and `max_reply_bytes` of memory are reserved for its
+//! reply. If a request fails, the feed retries it with its usual back-off.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

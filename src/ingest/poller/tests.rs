@@ -1,4 +1,4 @@
-//! The requests, replies and checkpoints of each dialect.
+//! Tests the requests, the parsing of replies, and the checkpoints of each dialect.
 
 mod model;
 

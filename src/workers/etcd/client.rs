@@ -1,4 +1,4 @@
-//! The blocking client of commands.
+//! A blocking etcd client for the subcommands that read or change the state of a group of daemons.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

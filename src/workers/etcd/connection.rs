@@ -1,4 +1,5 @@
-//! Connects to one endpoint of etcd, and explains the errors of the client crate.
+//! Opens a connection to one etcd endpoint, including TLS and login. It also turns the errors of
+//! the etcd client crate into messages that tell the operator what to do.
 
 use std::error::Error;
 use std::path::Path;

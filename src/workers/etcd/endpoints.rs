@@ -1,7 +1,9 @@
-//! One endpoint serves all requests and the watch. After any failure the next one does.
+//! Chooses which etcd endpoint is in use. All requests and the watch go to one endpoint, and after
+//! any failure they all move to the next.
 //!
-//! A watch on a member of etcd that has lost its quorum stays silent. Requests fail there, so
-//! sharing the endpoint with them is what ends such a watch.
+//! They must move together because a watch on an etcd member that has lost its quorum reports no
+//! error, and just stays silent. Requests to that member do fail, and their failure also ends the
+//! watch.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

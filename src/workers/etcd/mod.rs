@@ -1,9 +1,9 @@
-//! Performs requests in etcd and watches the keys of a group, on a thread of its own. It makes no
-//! decision; `coordination` does.
+//! The thread through which a daemon talks to etcd. It performs requests and watches the keys of
+//! the daemon's group. All decisions are made in `coordination`.
 //!
-//! * `endpoints` which endpoint is in use, `connection` TLS, login and error texts
-//! * `requests` leases and transactions, `watch` reads and the watch
-//! * `client` the blocking client of commands
+//! `endpoints` chooses the endpoint to use, and `connection` handles TLS, login and error messages.
+//! `requests` performs leases and transactions, and `watch` reads and follows the keys. `client` is
+//! a blocking client for subcommands.
 
 mod client;
 mod connection;

@@ -1,4 +1,5 @@
-//! Leases and transactions in the terms of the client crate.
+//! Translates the lease operations and transactions that `coordination` asks for into calls of the
+//! etcd client crate.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Reads the keys of a group, and follows their changes.
+//! Reads all keys of a group of daemons from etcd, and then watches them for changes. After a
+//! failure it reads them all again.
 
 use std::convert::Infallible;
 use std::sync::Arc;

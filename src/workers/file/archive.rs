@@ -1,4 +1,6 @@
-//! Reads the content of a gzip, zstd, bzip2 or xz file at any offset, in bounded memory.
+//! Reads the decompressed content of a gzip, zstd, bzip2 or xz file, so that a file source can
+//! finish a log that was compressed after rotation. It keeps only a bounded window of the content
+//! in memory, so reading an earlier offset decompresses the file again from its start.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};

@@ -1,4 +1,5 @@
-//! Collects the paths that one scan examines.
+//! Collects the files that one scan of a file source examines: those that match a glob, and those
+//! that may be a followed log under a new name after rotation.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};

@@ -1,5 +1,5 @@
-//! Expands a glob. The `glob` crate would follow a cycle of symbolic links below `**` for ever, so
-//! that component is expanded here.
+//! Expands a glob into the paths that match it. The `**` component is implemented here, because the
+//! `glob` crate would follow a cycle of symbolic links below it for ever.
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};

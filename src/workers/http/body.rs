@@ -1,4 +1,5 @@
-//! Reads and inflates a request's body within its limits of size, time and memory.
+//! Reads the body of a webhook request and decompresses it, while enforcing the limits on its size,
+//! on the time that it may take, and on memory.
 
 use std::io::Read;
 

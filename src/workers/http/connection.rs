@@ -1,7 +1,9 @@
-//! The state of one connection: its phase, the deadline of that phase, and its only timer.
+//! Enforces the timeouts of one webhook connection. A connection is always in one phase, such as
+//! reading headers or waiting for acks, and each phase has a deadline.
 //!
-//! A change of phase only moves the deadline. The timer is set again when it fires too early, so a
-//! busy connection makes no timer call for a request.
+//! A connection has a single timer. Entering a new phase only updates the deadline, and the timer
+//! is set again if it fires before that deadline. A busy connection therefore needs no timer
+//! operation for each request.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

@@ -1,4 +1,5 @@
-//! Checks the token and the password of a request. Each comparison takes constant time.
+//! Checks the token and the Basic password of a webhook request. Each comparison takes constant
+//! time, so that the response time reveals nothing about the secret.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;

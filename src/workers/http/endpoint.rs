@@ -1,4 +1,5 @@
-//! One path of a source: checks a request and submits it.
+//! Handles the requests to one URL path of a webhook source. It authenticates a request, reads its
+//! body, submits it to the source, and returns the reply.
 
 use std::cell::RefCell;
 use std::net::IpAddr;

@@ -1,8 +1,9 @@
-//! The messages between a request and its source on the shard.
+//! Carries the messages between an HTTP request on the listener's thread and its source on a shard.
 //!
-//! The source answers `Reserve` and `Submit`. A request that ends without a final reply, for
-//! whatever reason, sends `Cancel` when its [`Exchange`] is dropped. If a reload restarts the
-//! source, the request waits and asks the new one, because some senders never retry.
+//! A request sends `Reserve` to obtain memory for its body and `Submit` to deliver it, and the
+//! source answers both. If a request ends without a final reply, for example because the client
+//! disconnects, dropping its [`Exchange`] sends `Cancel`. If a reload restarts the source, the
+//! request waits and asks the new source instead of failing, because some senders never retry.
 
 use std::cell::{Cell, RefCell};
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,5 @@
-//! The fuzz target of a request's credentials and signatures, and of Slack's challenge.
+//! The fuzz target for the checks of a webhook's credentials and signature, and for the parsing of
+//! the challenge with which Slack verifies a URL.
 
 use std::time::Duration;
 

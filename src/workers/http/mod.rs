@@ -1,11 +1,14 @@
-//! The listeners of the webhook sources: one thread for each address.
+//! The HTTP servers (listeners) that receive webhooks. Each address has its own thread, and may
+//! serve several sources.
 //!
 //! ```text
 //! sender ─▶ server ─▶ endpoint ─▶ body ─▶ exchange ──Reserve, Submit, Cancel──▶ source (shard)
 //!    ◀────── reply ◀─────────────────────────────◀── the reply, after Iggy's ack ──┘
 //! ```
 //!
-//! A listener authenticates, reads and inflates a request. The source splits, routes and acks it.
+//! The listener authenticates a request, reads its body and decompresses it. The source, which runs
+//! on a shard, splits the body into messages and routes them. The sender gets a success reply only
+//! after Iggy has acknowledged those messages.
 
 mod body;
 mod connection;

@@ -1,7 +1,8 @@
-//! The paths of one listener: the `path` of each source, and the secret paths `/e/<id>`.
+//! Maps the URL paths of one listener to sources. Each source has its configured `path`, and may
+//! have secret paths of the form `/e/<id>`.
 //!
-//! A source reports its secret paths once it has read its checkpoint, which may revoke some.
-//! Requests wait here for a source that a reload restarts.
+//! A source reports its secret paths only after it has read its checkpoint, because the checkpoint
+//! may revoke some of them. While a reload restarts a source, the requests for it wait here.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! A bounded set of open connections.
+//! Limits the number of open connections of a listener.
 //!
-//! A full pool closes the connection that has waited longest for its client, so idle and slow
-//! clients cannot keep a sender out. A connection whose messages are on their way is never closed.
+//! When the pool is full, it closes the connection that has waited longest for its client, so idle
+//! or slow clients cannot lock a sender out. It never closes a connection whose messages are being
+//! delivered to Iggy.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! The replies of a listener: a status, the headers that go with it, and a JSON body.
+//! Builds the HTTP replies to webhook requests. Each outcome has a status code, the headers that go
+//! with it, and usually a JSON body.
 
 use bytes::Bytes;
 use http_body_util::Full;

@@ -1,4 +1,4 @@
-//! Loads the certificate and the key of a listener.
+//! Loads the TLS certificate and the private key of an HTTP listener from their PEM files.
 
 use std::path::Path;
 use std::sync::Arc;

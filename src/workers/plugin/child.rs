@@ -1,7 +1,9 @@
-//! A plug-in's child process, seen from the daemon. Nothing that it sends is trusted.
+//! Starts the child process that runs a plug-in, and exchanges messages with it. The daemon does
+//! not trust anything that the child sends.
 //!
-//! The child's standard input is a socket that carries frames in both directions: a length of four
-//! bytes, then postcard. The child speaks first, with a [`Hello`].
+//! The child's standard input is a socket, which carries frames in both directions. A frame is a
+//! four-byte length followed by a value in the postcard encoding. The child sends the first frame,
+//! which is a [`Hello`].
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;

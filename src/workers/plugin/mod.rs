@@ -1,4 +1,6 @@
-//! The thread that makes a plug-in source's calls in a child process, and decides nothing.
+//! The worker thread of a plug-in source. It runs the plug-in in a child process, so that a plug-in
+//! which crashes or hangs cannot take the daemon with it, and passes the source's calls to that
+//! process. The source in `ingest::plugin` makes all decisions.
 
 mod child;
 

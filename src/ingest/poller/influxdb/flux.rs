@@ -1,5 +1,6 @@
-//! The annotated CSV of InfluxDB 2: blocks of annotations, a header and rows, each with its own
-//! columns. A block holds one or more tables, which the column `table` numbers.
+//! Parses the annotated CSV with which InfluxDB 2 answers a Flux query. A reply consists of blocks,
+//! each of which has its own annotations, header and rows. A block holds one or more tables, and
+//! the column `table` says to which of them a row belongs.
 
 use std::rc::Rc;
 

@@ -1,4 +1,5 @@
-//! The JSON lines of InfluxDB 3: one object for each row. Values keep the server's text.
+//! Parses the JSON lines with which InfluxDB 3 answers an SQL query. Each line is an object for one
+//! row. Values are kept exactly as the server wrote them.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! The source against a model server whose rows appear late, have large groups of equal times and
-//! come in any order. The server fails, exceeds the reply limit and refuses long ranges, while the
-//! source is rewound, paused and restarted.
+//! Tests the polling source against a simulated server. Its rows appear late, many have the same
+//! time, and those come in any order. The server also fails, exceeds the reply limit and refuses
+//! long time ranges, while the source is rewound, paused and restarted.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
