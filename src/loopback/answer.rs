@@ -1,8 +1,10 @@
-//! The broker's replies and their headers.
+//! Builds the loopback broker's replies, with the same header fields that a real server sets.
 //!
-//! The header depends on where the reply was decided. *Local* replies (reads) carry the session in
-//! `op`, *committed* ones a log position and the cluster id, and *denials* a transport id and no
-//! position. An error is reported either in the status or in the result section before the body.
+//! The header depends on where a real server would decide the reply. A *local* reply, to a read,
+//! carries the session in its `op` field. A *committed* reply carries a position in the replicated
+//! log and the cluster id. A *denial*, for a request that never reached the log, carries the
+//! connection's transport id and no position. An error is reported either in the header's status or
+//! in the result section that precedes the body.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use iggy_binary_protocol::responses::users::LoginRegisterResponse;

@@ -1,5 +1,5 @@
-//! Counts acked messages for the benchmarks. On request it also records the origin timestamp of
-//! each message and the time at which its ack was written.
+//! Counts the messages that the broker has acknowledged, for the benchmarks. To measure latency, it
+//! can also record each message's origin timestamp and the time at which its ack was written.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
-//! Messages to batches and back, for whoever writes and reads a log without the wire.
+//! Converts between plain messages and Iggy's batch records, for tests and demos that write or read
+//! a partition's log directly instead of through a connection.
 
 use bytes::{Bytes, BytesMut};
 use iggy_binary_protocol::batch::{BATCH_HEADER_SIZE, BatchRef};

@@ -1,4 +1,5 @@
-//! Streams, topics, partitions and groups, by name or by slot; a freed slot is reused at once.
+//! The broker's metadata: its streams, topics, partitions and consumer groups, which can be looked
+//! up by name or by numeric id. As on a real server, the id of a deleted object is reused at once.
 
 use std::collections::HashMap;
 

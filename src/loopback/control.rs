@@ -1,4 +1,5 @@
-//! The control handle of a broker: faults, direct access to the log, stop and restart.
+//! The handle through which tests, benchmarks and demos control a running broker. It injects
+//! faults, reads and writes logs directly, and stops and restarts the broker.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::fmt;

@@ -1,7 +1,9 @@
-//! The broker without sockets: connections, sessions, and request handling with faults.
+//! The logic of the broker, without sockets or a clock: it tracks connections and sessions, handles
+//! requests, and applies the injected faults.
 //!
-//! `handle` takes one decoded request and the time and returns what to write, when, and whether
-//! to close. Requests of one connection must be handed in in the order they were read.
+//! `handle` takes one decoded request and the current time. It returns what to write, when to write
+//! it, and whether to close the connection. The caller must pass the requests of one connection in
+//! the order in which they were read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Named faults: the rules that select requests, and a log of the applied faults.
+//! The faults that a test can inject into the broker, such as a dropped reply. A rule selects the
+//! requests that a fault applies to, and a log records each fault that was applied.
 //!
-//! A request meets at most one fault in each stage: before it is applied, on its result, and on
-//! delivery. Rules are tried in the order they were set, and a rule's count drops only when it
-//! acts.
+//! A request passes three stages, and suffers at most one fault in each: before it is executed,
+//! when its result is built, and when its reply is delivered. Rules are tried in the order in which
+//! they were set. A rule's remaining count decreases only when its fault is actually applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;

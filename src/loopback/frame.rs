@@ -1,4 +1,5 @@
-//! Frames as the broker sees them: request headers in, reply and eviction headers out.
+//! Parses the headers of requests, and writes the headers of replies and evictions, for the
+//! server's side of Iggy's protocol. Each field is listed after its byte offset:
 //!
 //! ```text
 //! request  48 size  60 command  128 client  144 checksum  168 request  176 operation

@@ -1,4 +1,5 @@
-//! Direct access to consumer groups, for the tests and the demo that play their consumers.
+//! Reads and writes consumer groups and their offsets directly, so that tests and demos can act as
+//! consumers without opening a connection.
 
 use iggy_binary_protocol::WireName;
 

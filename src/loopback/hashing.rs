@@ -1,7 +1,9 @@
-//! The time that a node spends on password hashes.
+//! Simulates the time that a real server spends on hashing passwords, so that tests see the cost of
+//! many logins at once.
 //!
-//! A server hashes on the thread that serves its connections, so password logins finish one after
-//! the other and every other request waits for those before it. Tokens and binds cost nothing.
+//! A real server hashes on the thread that serves its connections. Password logins therefore finish
+//! one after the other, and every other request waits for the logins before it. Logins with a
+//! token, and binds to an existing session, cost nothing.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

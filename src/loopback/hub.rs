@@ -1,7 +1,8 @@
-//! The core that the nodes of a cluster share, and the replies that no request triggers.
+//! Shares one `Core` among the nodes of a simulated cluster, and delivers the replies that become
+//! due later than their request, such as the reply to a long poll after an append.
 //!
-//! Whoever unlocks the core first queues the replies that became due, such as a parked read after
-//! an append. The connection's own writer thread sends them, so a slow reader delays nobody else.
+//! A thread that releases the core's lock first queues any such replies. Each connection's own
+//! writer thread then sends them, so a client that reads slowly delays no other client.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::collections::HashMap;

@@ -1,8 +1,9 @@
-//! A broker that runs in its client's thread, without a socket, and stores nothing. For benchmarks.
+//! A broker that runs in its client's thread, uses no socket and stores no messages. Benchmarks use
+//! it to measure the daemon without the cost of a destination.
 //!
-//! Requests arrive as the client encoded them and are answered before the call returns. A send is
-//! counted from its header; its messages are decoded only if latencies are recorded. The counts go
-//! into a [`Tally`], which other threads may read.
+//! It takes requests as the client has encoded them, and answers before the call returns. It counts
+//! the messages of a send from the header, and decodes them only if latencies are being recorded.
+//! The counts go into a [`Tally`], which other threads may read.
 
 use bytes::Bytes;
 use iggy_binary_protocol::HEADER_SIZE;

@@ -1,4 +1,5 @@
-//! A request, decoded before the core is locked.
+//! Decodes a request as far as that is possible without the broker's state. This includes verifying
+//! a batch, and happens before the core is locked, so that connections can do it in parallel.
 
 use iggy_binary_protocol::WireDecode;
 use iggy_binary_protocol::requests::messages::PollMessagesRequest;

@@ -1,11 +1,12 @@
-//! The log of one partition: whole batch records, found by offset and sliced when they are polled.
+//! The in-memory log of one partition. It stores whole batches (records), and finds them by offset.
 //!
-//! A record is stored as it came, with the four fields the server owns stamped in place. A poll
-//! hands out records by reference; only the 256-byte header of a cut record is new. A cut keeps
-//! base offset and offset deltas and rewrites length, count and batch checksum.
+//! A record is stored as it arrived, except for the four header fields that the server assigns. A
+//! poll returns records by reference. If it needs only a part of a record, it gets a new 256-byte
+//! header with the same base offset, but with the length, count and batch checksum of that part.
+//! The messages keep their offset deltas.
 //!
-//! Offsets are taken from the header alone, as the server does: a batch whose deltas do not start
-//! at 0 is accepted and damages the log in the same way.
+//! Like a real server, the log assigns offsets from the header alone. It therefore accepts a batch
+//! whose deltas do not start at 0, and is damaged by it in the same way.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;

@@ -1,4 +1,5 @@
-//! Sends, polls and consumer offsets.
+//! Handles the broker's requests on partitions: sending messages, polling them, and storing and
+//! reading consumer offsets.
 
 use bytes::Bytes;
 use iggy_binary_protocol::batch::{BATCH_CHECKSUM_OFFSET, BATCH_HEADER_SIZE};

@@ -1,7 +1,9 @@
-//! Operations that change the catalogue: streams, topics, partitions, segments, groups, tokens.
+//! Handles the requests that change the broker's metadata: streams, topics, partitions, segments,
+//! consumer groups and access tokens.
 //!
-//! An operation is either refused before it reaches the log, with a status, or committed; what the
-//! log itself refuses is a committed rejection in the result section.
+//! As on a real server, such a request can fail in two ways. If it is refused before it reaches the
+//! replicated log, the error is in the reply's status. If it fails when the log applies it, the
+//! rejection itself is committed, and the error is in the reply's result section.
 
 use bytes::Bytes;
 use iggy_binary_protocol::requests::consumer_groups::{

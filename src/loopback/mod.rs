@@ -1,4 +1,5 @@
-//! An in-process Iggy broker with fault injection. The official SDK can connect to it.
+//! An Iggy broker that runs inside this process, for tests, benchmarks and the demo. It can inject
+//! faults, and the official SDK can connect to it.
 //!
 //! ```text
 //! TCP ── server (threads, sockets, clock) ──▶ core (sessions, catalogue, faults) ──▶ log (records)
@@ -6,10 +7,10 @@
 //!                 └────────── Control ──────────┘   named faults, direct writes, restart, pause
 //! ```
 //!
-//! It stands in for a broker in tests, benchmarks and the demo: everything is in memory, one lock,
-//! one node or several that are views of the same log ([`Nodes`]). The core is pure; time comes in
-//! as an argument. It owns no client behaviour and no durability: what a crash would lose is lost
-//! on request ([`Restart`]). It speaks the protocol of one [`ServerVersion`] at a time.
+//! All data is in memory, behind one lock. A cluster of several nodes is simulated as several views
+//! of the same log ([`Nodes`]). The core does no I/O, and gets the time as an argument. The broker
+//! contains no client logic and writes nothing to disk. To simulate a crash, a test says how much
+//! data the restart loses ([`Restart`]). It speaks the protocol of one [`ServerVersion`] at a time.
 
 mod answer;
 mod arrivals;

@@ -1,12 +1,13 @@
-//! Simulates several nodes of one cluster as views of one catalogue and one log.
+//! Simulates the nodes of a cluster as several views of one set of metadata and one log.
 //!
-//! Every connection is to one node. The *primary* of all partitions takes sends and offset writes,
-//! the *leader* takes metadata operations; the others refuse with 58. Reads go anywhere, but a node
-//! that is not the primary shows every partition without its last `lag` messages. Data loss from
-//! the crash of a node is not simulated.
+//! Each connection belongs to one node. One node is the *primary* of all partitions, and accepts
+//! sends and offset writes. One node is the *leader*, and accepts changes of metadata. The other
+//! nodes refuse these requests with error 58 (not accepted). Any node serves reads, but a node that
+//! is not the primary hides the last `lag` messages of each partition, as a lagging replica would.
+//! Data loss from the crash of a node is not simulated.
 //!
-//! On 0.10 each partition may have a primary of its own, which also serves the polls; the other
-//! nodes refuse with 89.
+//! On server 0.10, each partition may have its own primary, which also serves its polls. The other
+//! nodes refuse with error 89.
 
 use std::collections::BTreeMap;
 

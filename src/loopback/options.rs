@@ -1,9 +1,13 @@
-//! Topic options: the catalogue of each server line, and what a topic makes of a request.
+//! The topic options that each server version supports, and how a request's options are applied to
+//! a topic.
 //!
-//! Values arrive typed or as text and are kept in the catalogue's kind. What a request leaves out
-//! comes back in the derived block. The edge server knows `enforce_fsync`, the release knows the
-//! two durability keys; a release broker here accepts all of them, so that one demo can mirror
-//! from either line.
+//! A value may arrive typed or as text, and is stored in the type that the option defines. The
+//! defaults of the options that a request omits are returned in a separate block of *derived*
+//! options.
+//!
+//! The pre-release server 0.9.0-edge has the option `enforce_fsync`, and the 0.9.0 release has two
+//! durability options instead. When this broker imitates the release it accepts all three, so that
+//! one demo can mirror from either version.
 
 use std::collections::BTreeMap;
 

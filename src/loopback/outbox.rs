@@ -1,8 +1,9 @@
-//! The writing half of one connection: one frame at a time, now, later, in pieces or when released.
+//! Writes the replies of one connection. To simulate faults, a reply can be delayed, written in
+//! pieces, or held until the test releases it.
 //!
-//! The reader thread writes ordinary replies itself; a second thread writes what has to wait. They
-//! take turns through the `busy` flag, so that frames never mix. At most [`WAITING_LIMIT`] frames
-//! wait; beyond that the connection is closed.
+//! The connection's reader thread writes ordinary replies itself, and a second thread writes those
+//! that have to wait. The `busy` flag lets only one of them write at a time, so frames never
+//! interleave. If more than [`WAITING_LIMIT`] frames would wait, the connection is closed.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::collections::VecDeque;

@@ -1,4 +1,6 @@
-//! The batch header with the producer section of server 0.10, and its checksum.
+//! Encodes and decodes a batch header that has the producer section of server 0.10, and computes
+//! its checksum. As in Kafka's idempotent producer, the section lets the server recognize a
+//! repeated batch. Each field is listed after its byte offset:
 //!
 //! ```text
 //! 52 present  56 producer id  64 epoch  68 sequence of the first message    other bytes: zero

@@ -1,4 +1,5 @@
-//! Queries about streams, topics, groups, clients, tokens and the broker itself.
+//! Answers the broker's read-only requests about streams, topics, consumer groups, clients, access
+//! tokens and the broker itself.
 
 use bytes::Bytes;
 use iggy_binary_protocol::codes;

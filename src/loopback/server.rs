@@ -1,9 +1,10 @@
-//! The TCP front: an accept thread, two threads per connection, one for late appends and one for
-//! deadlines.
+//! The broker's TCP server. It has one thread that accepts connections, two threads for each
+//! connection, one for appends that a fault has delayed, and one for deadlines.
 //!
-//! Requests of a connection are handed to the core in the order they were read; the core is behind
-//! one lock that is never held while a socket is touched. Batches are checked before the lock.
-//! The port stays reserved while the broker is stopped, so that nobody else can take it.
+//! The requests of a connection are passed to the core in the order in which they were read. The
+//! core is behind one lock, which is never held during socket I/O or while a batch is verified.
+//! While the broker is stopped, its port stays bound, so that no other process can take it before
+//! the restart.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::collections::HashMap;

@@ -1,7 +1,8 @@
-//! The identity of a connection: login, logout, and the numbers of metadata operations.
+//! Handles logins and logouts, and recognizes a repeated metadata request by its request number.
 //!
-//! A client id has one session; a second login under it takes the session over, and the first
-//! connection learns of it at its next metadata operation. Secrets are compared and never shown.
+//! A client id has at most one session. A second login with the same id takes the session over, and
+//! the first connection finds out at its next metadata request. Passwords and tokens are only
+//! compared, and never shown.
 
 use std::collections::VecDeque;
 

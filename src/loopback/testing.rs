@@ -1,4 +1,5 @@
-//! Requests as a client would write them, for the tests of core and front.
+//! Test helpers that encode requests as a client would, for the tests of the broker's core and of
+//! its TCP server.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,4 @@
-//! The broker over sockets: every fault, and stop, pause and restart.
+//! Tests the broker over real sockets: every kind of fault, and stopping, pausing and restarting.
 #![allow(clippy::disallowed_methods)] // tests measure time and use threads
 
 mod golden;

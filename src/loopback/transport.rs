@@ -1,7 +1,8 @@
-//! The socket of one connection, plain or TLS, read by one thread while others write.
+//! The socket of one connection to the broker, with or without TLS. One thread reads it while other
+//! threads write.
 //!
-//! The TLS session is behind a lock that is never held while the socket is touched. As on a real
-//! server, a client that does not speak TLS sees its connection closed without an alert.
+//! The TLS session is behind a lock that is never held during socket I/O. As on a real server, a
+//! client that does not speak TLS has its connection closed without an alert.
 #![allow(clippy::disallowed_methods)] // the broker's front owns sockets, threads and the clock
 
 use std::io::{self, BufReader, IoSlice, Read, Write};

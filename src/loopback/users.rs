@@ -1,5 +1,6 @@
-//! Users with limited grants, and the authorization of their requests. A missing stream or topic
-//! is reported before a missing grant, as a server does. Statistics and clients are open to all.
+//! Simulates users with limited permissions (grants), and checks their requests against them. As on
+//! a real server, a missing stream or topic is reported before a missing permission. Every user may
+//! read the statistics and the list of clients.
 
 use bytes::Bytes;
 use iggy_binary_protocol::requests::users::UpdatePermissionsRequest;

@@ -1,4 +1,4 @@
-//! The Iggy releases whose protocols the broker speaks.
+//! The Iggy releases that the broker can imitate. Each has its own version of the protocol.
 
 use std::fmt;
 

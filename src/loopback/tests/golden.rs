@@ -1,10 +1,11 @@
-//! The recorded session of a real server, replayed against the core: every reply must be the
-//! recorded one, byte for byte.
+//! Replays a session that was recorded from a real server against the broker's core. Every reply
+//! must equal the recorded one, byte for byte.
 //!
-//! What varies between runs is handed to the core (cluster id, version, port, peer address, the
-//! commit times of the recording). What still differs:
+//! The values that vary between runs are given to the core from the recording: the cluster id, the
+//! version, the port, the peer's address and the commit times.
 //!
-//! * `raw_096` describes options: keys, kinds and defaults are compared, descriptions are ours.
+//! The one exception is `raw_096`, which describes the topic options. Their keys, types and
+//! defaults are compared, but the broker words their descriptions differently.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The limits of server 0.10, and switches for answers that a client must survive.
+//! The settings of a simulated 0.10 server: its limits, and switches that make it give unusual
+//! answers which a client must be able to handle.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The checks that every request passes first, and the handler of each operation and code.
+//! Runs the checks that a 0.10 server applies to every request, and then passes the request to the
+//! handler for its operation or command code.
 
 use bytes::{Buf, Bytes};
 use iggy_binary_protocol::requests::system::{DescribeOptionsRequest, OPTIONS_SCOPE_TOPIC};

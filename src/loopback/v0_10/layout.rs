@@ -1,4 +1,4 @@
-//! Encodes the replies whose layout differs from 0.9.
+//! Encodes the replies whose layout on server 0.10 differs from that on 0.9:
 //!
 //! ```text
 //! node       replica id u8 | as 0.9

@@ -1,4 +1,6 @@
-//! Login, bind, logout and the end of a lease.
+//! Starts and ends sessions on a 0.10 server. A login creates a session, and a bind attaches a
+//! connection to an existing one. A session ends with a logout, or when its lease expires. The
+//! bodies of the two requests are:
 //!
 //! ```text
 //! login  version | secret[32] | credentials as in 0.9

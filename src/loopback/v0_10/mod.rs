@@ -1,15 +1,16 @@
-//! Protocol 0.12.2, as server 0.10 speaks it. The catalogue, the logs and the faults are those of
-//! the 0.9 broker; this module holds what differs.
+//! Makes the broker speak protocol 0.12.2, as server 0.10 does. The metadata, the logs and the
+//! faults are shared with the 0.9 broker, and this module holds only what differs.
 //!
-//! A request to a partition is checked in this order: session (30), minimum metadata op (58),
-//! names, permission, batch, primary (89), incarnation (87), write in flight (57, 58), request
-//! number (85), producer (92 to 94).
+//! A request to a partition is checked in this order, with the error codes in parentheses: session
+//! (30), minimum metadata op (58), names, permission, batch, primary (89), incarnation (87), write
+//! in flight (57, 58), request number (85), producer (92 to 94).
 //!
-//! Parked reads and held commits are answered later. Whoever drives a [`Core`] calls
-//! [`Core::poll_effects`] after every change to it and at [`Core::next_deadline`].
+//! Long polls (parked reads) and commits that a test holds back are answered later. The code that
+//! drives a [`Core`] must therefore call [`Core::poll_effects`] after every change to it, and at
+//! [`Core::next_deadline`].
 //!
-//! Updates of options (operation 150) can only set those of a topic. Other updates, and the list of
-//! metadata changes (code 17), are refused with error 5.
+//! An update of options (operation 150) can only set those of a topic. Other updates, and the list
+//! of metadata changes (code 17), are refused with error 5.
 
 mod behaviour;
 mod dispatch;

@@ -1,4 +1,6 @@
-//! Reads that wait for messages, indexed by partition and by deadline.
+//! Holds the long polls that are waiting for messages, which are called *parked* reads. They are
+//! indexed by partition, so that an append can wake them, and by deadline, so that they can time
+//! out.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,13 +1,15 @@
-//! Polls (100), deferred polls (106) and fetches (109).
+//! Answers the three kinds of read on server 0.10: a poll (code 100), a deferred poll (106), which
+//! is a long poll, and a fetch (109), which is a long poll of several partitions.
 //!
 //! A read is evaluated when it arrives, and again whenever one of its partitions changes. It is
-//! answered once it has `min_count` messages, meets its byte limit, fails, or its wait ends.
+//! answered once it has `min_count` messages, reaches its byte limit, fails, or its wait ends.
 //!
-//! A fetch has no section for an idle partition, unless another partition has failed or lost
-//! messages. Only its first message may exceed a byte limit, and nothing else is read then.
+//! The reply to a fetch has a section for each partition. Partitions without new messages are
+//! omitted, unless another partition has failed or lost messages. Only the first message of a reply
+//! may exceed a byte limit, and the reply then contains nothing else.
 //!
-//! A fault that is scoped to a partition acts on that partition's section of a fetch: `Reject`
-//! gives the section its status, and `DropRequest` omits it.
+//! A fault that is set for one partition affects only that partition's section of a fetch. `Reject`
+//! sets the section's status, and `DropRequest` omits the section.
 
 use bytes::Bytes;
 

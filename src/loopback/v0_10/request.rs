@@ -1,4 +1,5 @@
-//! Decodes what protocol 0.12.2 adds to requests.
+//! Decodes the parts of requests that are new in protocol 0.12.2: three header fields, listed after
+//! their byte offsets, and the bodies of the deferred poll (code 106) and the fetch (code 109).
 //!
 //! ```text
 //! header  200 incarnation  208 owner generation  216 minimum metadata op

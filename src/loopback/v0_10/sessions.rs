@@ -1,5 +1,5 @@
-//! The cluster's table of sessions. A session belongs to no connection: it ends by logout or when
-//! its lease runs out.
+//! The table of sessions of a 0.10 cluster. Unlike on 0.9, a session outlives its connections, and
+//! ends only with a logout or when its lease expires.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! What one partition remembers of its writers, to answer a retry and to refuse a duplicate.
+//! The deduplication state of one partition on server 0.10. It remembers the recent request numbers
+//! of each session and the recent batches of each producer, so that a retry gets the original reply
+//! and is not appended twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};

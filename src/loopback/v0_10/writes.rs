@@ -1,4 +1,5 @@
-//! Sends and consumer offsets: both go to the partition's primary and carry its incarnation.
+//! Handles sends and consumer offsets on server 0.10. A write must go to the partition's primary,
+//! and must name the partition's current incarnation, which identifies its history.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The rules of server 0.10, on the core with a test clock. sdk-0.10/ checks the layouts.
+//! Tests the rules of server 0.10 against the broker's core, with a simulated clock. The byte
+//! layouts are checked separately, in `sdk-0.10/`.
 
 mod reads;
 mod replicas;

@@ -1,4 +1,5 @@
-//! Deferred polls and fetches: limits, waits, sections and faults.
+//! Tests deferred polls and fetches: their limits, their waits, the sections of their replies, and
+//! injected faults.
 
 use iggy_binary_protocol::batch::decode_batch_slice;
 use iggy_binary_protocol::{WireConsumer, WirePollingStrategy};

@@ -1,4 +1,4 @@
-//! What each node shows of a topic, and consumer offsets.
+//! Tests what each node of a cluster reports about a topic, and the storing of consumer offsets.
 
 use iggy_binary_protocol::{WireOptions, codes, encode_user_headers};
 

@@ -1,4 +1,4 @@
-//! Parked reads, held commits and leases over TCP.
+//! Tests long polls, commits that are held back, and session leases over real TCP connections.
 #![allow(clippy::disallowed_methods, reason = "a test client is a socket")]
 
 use std::io::{Read, Write};

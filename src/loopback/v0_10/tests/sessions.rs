@@ -1,4 +1,4 @@
-//! The gate, login, bind, logout and leases.
+//! Tests the check of the protocol version, and the login, bind, logout and expiry of sessions.
 
 use iggy_binary_protocol::requests::streams::CreateStreamRequest;
 use iggy_binary_protocol::{EvictionReason, WireOptions, result_code};

@@ -1,4 +1,5 @@
-//! The order of checks, retries, producers and writes in flight.
+//! Tests writes to a partition: the order of the checks, retried requests, producer sequence
+//! numbers, and writes that are not committed yet.
 
 use std::time::Duration;
 
