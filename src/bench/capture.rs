@@ -1,5 +1,5 @@
-//! `tidegate bench capture`: the rate and CPU cost of draining a replication slot, compared with
-//! pg_recvlogical on an identical slot.
+//! `tidegate bench capture` measures how fast, and at what CPU cost, the daemon reads a backlog
+//! from a Postgres replication slot. It compares that with `pg_recvlogical` on an identical slot.
 //!
 //! ```text
 //! Postgres ─ backlog ─┬─▶ slot a1 ─▶ tidegate run ─▶ broker in this process (or a null sink in it)

@@ -1,5 +1,6 @@
-//! A blocking Iggy client with one request at a time. It fills upstream topics, queries a real
-//! server's progress, produces at a steady rate, and logs in for the `copy` peer.
+//! A simple blocking Iggy client for the benchmarks, which sends one request at a time. They use it
+//! to fill upstream topics, to query a real server's progress, to produce at a steady rate, and to
+//! log in for the `copy` baseline in `relay::copy`.
 #![allow(clippy::disallowed_methods)] // owns a socket
 
 use std::fmt;

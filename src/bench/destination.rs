@@ -1,4 +1,6 @@
-//! The destination of a daemon in `bench capture`, and the acks counted there.
+//! The broker to which the daemon sends in `bench capture`, and from which the benchmark learns how
+//! many messages were acknowledged. It is either a loopback broker in the benchmark's process, or
+//! the null sink inside the daemon.
 #![allow(clippy::disallowed_methods)] // the clock
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,8 +1,10 @@
-//! One run of a Postgres benchmark: tidegate, a peer or a bare reader reads the backlog.
+//! Performs one run of a Postgres benchmark, in which a reader consumes the whole backlog. The
+//! reader is the daemon, a Postgres tool that it is compared with, or a minimal reader in this
+//! process.
 //!
-//! The clock starts when the server's log says that decoding began. It stops when the sink acks the
-//! last row, or when pg_recvlogical exits after receiving it. CPU time covers the whole process,
-//! including its start and graceful stop.
+//! The clock starts when the server's log says that decoding began. It stops when the destination
+//! acknowledges the last row, or when `pg_recvlogical` exits after receiving it. The CPU time
+//! covers the whole process, including its start and its graceful stop.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `tidegate bench file`: what a routed line costs, beside a captured row of `bench route`.
+//! `tidegate bench file` measures the CPU cost of routing one line of a file, and compares it with
+//! that of a captured row in `bench route`. It measures the source both alone and in a daemon:
 //!
 //! ```text
 //! one thread:  file ─▶ read ─▶ lines ─▶ Route ─▶ batch ─▶ checksums ─▶ acked at once

@@ -1,5 +1,5 @@
-//! Value parsers for flags that take a size or a duration. They read the spellings of the
-//! configuration, and a bare number in the flag's own unit.
+//! Parses the command-line flags of the benchmarks that take a size or a duration. They accept the
+//! same spellings as the configuration, such as `8MiB`, or a bare number in the flag's own unit.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! `tidegate bench latency`: the latency that a mirror adds.
+//! `tidegate bench latency` measures the latency that a mirror adds. It times each message from
+//! when it was due to be sent until the destination acknowledges it, with and without a mirror in
+//! between.
 //!
 //! ```text
 //! direct    producer ─▶ destination                            from due time to destination's ack

@@ -1,4 +1,5 @@
-//! `tidegate bench http`: routed webhooks per second, beside an empty handler on hyper.
+//! `tidegate bench http` measures how many webhooks per second the daemon routes. The baseline is a
+//! hyper server whose handler does nothing.
 //!
 //! ```text
 //! senders ─▶ tidegate run (listener, Route, shard) ─▶ loopback broker ─▶ ack ─▶ 200

@@ -1,8 +1,10 @@
-//! Commit-to-ack latency of a capture at a steady rate of one-row transactions, and the same for a
-//! greedy reader, which reads as soon as bytes arrive and only looks for commits.
+//! Measures the latency of a Postgres capture while one-row transactions commit at a steady rate.
+//! The baseline is a *greedy* reader, which reads as soon as bytes arrive and only looks for
+//! commits.
 //!
-//! A sample runs from the commit time in the stream to the sink's ack, or to the moment the reader
-//! sees the commit. Server and readers share this host's clock.
+//! Each sample starts at the commit time that the replication stream reports. It ends when the
+//! destination acknowledges the row, or when the greedy reader sees the commit. The server and the
+//! readers run on this host, so they use the same clock.
 #![allow(clippy::disallowed_methods)] // threads and the clock
 
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! `tidegate bench`: reproducible benchmarks. Each starts the servers and processes that it needs.
+//! The benchmarks of `tidegate bench`. Each starts the servers and processes that it needs, so that
+//! anyone can reproduce its figures. Most alternate runs of Tidegate with runs of a *peer*, which
+//! is another program that does comparable work. The two are the *sides* of the comparison.
 //!
-//! `tidegate demo` shares the harness: [`process`], [`scratch`], [`wait`] and [`error`].
+//! `tidegate demo` also uses the helpers [`process`], [`scratch`], [`wait`] and [`error`].
 
 pub mod capture;
 pub(crate) mod client;

@@ -1,4 +1,5 @@
-//! `tidegate bench pack`: the size and the speed of a gateway's codec, beside zstd alone.
+//! `tidegate bench pack` measures the compression ratio and the speed of the gateway's codec at
+//! each effort, and compares them with plain zstd on the same data.
 #![allow(clippy::disallowed_methods, reason = "it reads a file of payloads")]
 
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! `tidegate bench placement`: what two hot partitions lose by sharing a shard, which is the most
-//! that moving one of them could gain.
+//! `tidegate bench placement` measures how much two busy partitions lose by running on the same
+//! shard instead of on two. That is the most that moving one of them to another shard could gain.
 #![allow(clippy::disallowed_methods)] // reads the clock
 
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! `tidegate bench poll`: the rate of polling a table, compared with psql copying the same rows,
-//! and its CPU cost, compared with a capture of the same rows.
+//! `tidegate bench poll` measures a source that polls a Postgres table. It compares the rate with
+//! `psql` copying the same rows, and the CPU cost with a capture of the same rows.
 
 use std::path::PathBuf;
 use std::time::Duration;

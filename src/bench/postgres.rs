@@ -1,9 +1,10 @@
-//! Runs a private Postgres server: finds its programs, creates a cluster on a free loopback port,
-//! and removes it again.
+//! Runs a temporary Postgres server for the benchmarks. It finds the installed programs, creates a
+//! database cluster that listens on a free loopback port, and removes it afterwards.
 //!
-//! Postgres refuses to run as root, so root runs it as `postgres` or else as `nobody`. The server
-//! ends when its handle is dropped or when this process dies, which a shell notices by a closed
-//! pipe ([`guard`]). Only processes started here are signalled, by pid.
+//! Postgres refuses to run as root, so under root the server runs as the user `postgres`, or else
+//! as `nobody`. The server stops when its handle is dropped. It also stops if this process dies,
+//! because a watching shell then sees its pipe close ([`guard`]). Signals go only to processes that
+//! were started here, by pid.
 #![allow(clippy::disallowed_methods)] // files, ports, processes and the clock
 
 use std::fs;

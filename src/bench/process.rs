@@ -1,4 +1,5 @@
-//! A child process: its log lines, its signals, its exit status and its CPU time.
+//! Runs a child process for a benchmark or a demo. It collects the child's log lines, sends it
+//! signals, and reports its exit status and CPU time.
 //!
 //! No process outlives its handle: dropping the handle kills and reaps it, and the kernel kills it
 //! when the thread that started it ends. It is reaped only here, never through

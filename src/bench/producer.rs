@@ -1,4 +1,5 @@
-//! A blocking producer for one partition of a single server, in the protocol of either release.
+//! A blocking producer with which benchmarks write to one partition of a single server. It speaks
+//! the protocol of both Iggy 0.9 and Iggy 0.10.
 
 use std::io;
 

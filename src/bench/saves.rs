@@ -1,5 +1,5 @@
-//! `tidegate bench commit`: rate and latency of state file saves, done as a shard does them, on an
-//! idle host and while a mirror copies at full speed.
+//! `tidegate bench commit` measures the rate and the latency of saving a state file in the way that
+//! a shard does. It measures both on an idle host and while a mirror copies at full speed.
 #![allow(clippy::disallowed_methods)] // threads, files and the clock
 
 use std::io;

@@ -1,4 +1,5 @@
-//! A temporary directory and a free port.
+//! Gives a benchmark or a demo a temporary directory, which is removed afterwards, and a free TCP
+//! port.
 #![allow(clippy::disallowed_methods)] // files and ports
 
 use std::fs;

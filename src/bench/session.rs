@@ -1,5 +1,6 @@
-//! A blocking Postgres session. It prepares a benchmark, commits at a steady rate, and reads a
-//! replication stream either greedily, as libpq does, or with pauses, as the daemon does.
+//! A blocking Postgres client for the benchmarks. It prepares the database, commits transactions at
+//! a steady rate, and reads a replication stream. It can read as soon as data arrives, as libpq
+//! does, or pause between reads, as the daemon does.
 #![allow(clippy::disallowed_methods)] // owns a socket, reads the clock
 
 use std::io::{self, Read, Write};

@@ -1,5 +1,5 @@
-//! `tidegate bench snapshot`: the rate, CPU cost and memory of a table's initial snapshot, compared
-//! with psql copying the same table.
+//! `tidegate bench snapshot` measures the rate, the CPU cost and the memory of a table's initial
+//! snapshot, and compares them with `psql` copying the same table.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `tidegate bench verify`: how fast a copy is compared, beside the mirror that made it.
+//! `tidegate bench verify` measures how fast `tidegate verify` compares a copy with its original,
+//! relative to how fast the mirror made that copy.
 #![allow(clippy::disallowed_methods)] // the clock
 
 use std::process::Command;

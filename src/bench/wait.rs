@@ -1,5 +1,6 @@
-//! Waits of the benchmarks and the demo. Each ends at a time limit, at SIGINT or SIGTERM, and when
-//! the process it depends on exits; the error names what was awaited.
+//! Waits for a condition in a benchmark or a demo, without ever hanging. A wait also ends at its
+//! time limit, on SIGINT or SIGTERM, or when the process that it depends on exits. The error then
+//! says what was being waited for.
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 use std::io;

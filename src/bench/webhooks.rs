@@ -1,4 +1,5 @@
-//! What `bench http` and `demo routing` share: a daemon with a routed webhook source, and a sender.
+//! The setup that `bench http` and `demo routing` share: a daemon with a webhook source that routes
+//! by event type, and an HTTP client that posts webhooks to it.
 #![allow(clippy::disallowed_methods)] // sockets
 
 use std::io::{self, BufRead, BufReader, Write};

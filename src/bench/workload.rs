@@ -1,6 +1,8 @@
-//! The SQL of `bench capture`: one table of events, and five kinds of changes to it.
+//! The SQL statements with which `bench capture` creates its backlog. There is one table of events,
+//! and five workloads that insert or update its rows.
 //!
-//! Every run produces the same rows. Two columns name an event's stream and topic, for routing.
+//! Every run produces the same rows. Two columns name each event's stream and topic, so that the
+//! daemon can route by them.
 
 use clap::ValueEnum;
 

@@ -1,10 +1,10 @@
-//! Checks that the copy of a partition has the same messages, once each, in the same order, at a
-//! constant offset distance.
+//! Checks that the copy of a partition has the same messages as the original, once each and in the
+//! same order, and that their offsets differ by a constant.
 //!
-//! It uses the two logs alone, never the mirror's own state. Identical messages (same id, origin
-//! time, payload and user headers) are paired in order of occurrence. A message counts as reordered
-//! only if it is outside the longest subsequence that kept its order, so one message that moved far
-//! counts once.
+//! It looks only at the two logs, and never trusts the mirror's own state. Identical messages (same
+//! id, origin time, payload and user headers) are paired in order of occurrence. A message counts
+//! as reordered only if it is outside the longest subsequence that kept its order, so one message
+//! that moved far counts once.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;

@@ -1,5 +1,5 @@
-//! `tidegate demo failover`: shows, without any external service, that the reports of `cutover` and
-//! `failback` are true.
+//! `tidegate demo failover` takes two built-in brokers, east and west, through a failover and back.
+//! It shows that the reports of `cutover` and `failback` are true, and needs no external service.
 //!
 //! ```text
 //!   east ──▶ west    east crashes and loses its tail    cutover --force
@@ -7,7 +7,8 @@
 //!   east             the clients move back              cutover
 //! ```
 //!
-//! The verdict compares each report with the brokers' logs and with what the clients have done.
+//! At the end, it compares each report with the brokers' logs and with what the producer and the
+//! consumers actually did.
 
 mod clients;
 

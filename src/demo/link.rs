@@ -1,11 +1,13 @@
-//! `tidegate demo link`: mirrors the same events over a slow link, without and with a gateway.
+//! `tidegate demo link` shows what a gateway's compression gains. It mirrors the same events over a
+//! slow link twice, first without a gateway and then with one.
 //!
 //! ```text
 //!   broker ──▶ tidegate run ──▶ slow link ──────────────────────▶ broker
 //!   broker ──▶ tidegate run ──▶ slow link ──▶ tidegate gateway ──▶ broker
 //! ```
 //!
-//! The link counts the bytes, and the verdict comes from the brokers' logs, never from the mirror.
+//! The link itself counts the bytes, and the copies are checked against the brokers' logs, so no
+//! result depends on what the mirror reports.
 #![allow(clippy::disallowed_methods, reason = "it reads the clock and probes a port")]
 
 use std::net::{SocketAddr, TcpStream};

@@ -1,13 +1,14 @@
-//! `tidegate demo`: shows, without any external service, that a killed mirror loses, duplicates
-//! and reorders nothing.
+//! `tidegate demo` shows that a mirror neither loses, duplicates nor reorders messages when it is
+//! killed. It runs on two built-in brokers, and needs no external service.
 //!
 //! ```text
 //!   writers ──▶ broker ──▶ tidegate run (child process) ──▶ broker ──▶ compare
 //!               upstream   killed twice with sends unacked  downstream
 //! ```
 //!
-//! The verdict comes from the logs of both brokers, never from the mirror. Every wait has a limit,
-//! and every exit path ends the child and the brokers and removes the directory.
+//! The result comes from comparing the logs of both brokers, and not from what the mirror reports.
+//! Every wait has a time limit. However the demo ends, it stops the child process and the brokers,
+//! and removes its temporary directory.
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 pub mod compare;

@@ -1,12 +1,13 @@
-//! `tidegate demo routing`: shows, without any external service, that a webhook which was answered
-//! 200 is in its topic, although the daemon is killed.
+//! `tidegate demo routing` shows that every webhook which was answered with status 200 is in its
+//! topic, even though the daemon is killed along the way. It needs no external service.
 //!
 //! ```text
 //!   senders ──▶ tidegate run (child process) ──▶ broker ──▶ count by topic
 //!   retry       killed twice with sends unacked
 //! ```
 //!
-//! The verdict compares the senders' replies with the broker's log, and never asks the daemon.
+//! The result comes from comparing the replies that the senders got with the broker's log, and not
+//! from what the daemon reports.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

@@ -1,4 +1,4 @@
-//! The report of the demo, as text and as JSON.
+//! Formats the result of `tidegate demo` as text and as JSON.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! A slow link for the demo: a TCP relay on loopback that passes a fixed number of bits a second.
+//! Simulates a slow link for `tidegate demo link`. It is a TCP relay on the loopback interface that
+//! forwards a fixed number of bits per second, and counts the bytes.
 #![allow(clippy::disallowed_methods, reason = "sockets, threads and the clock are its job")]
 
 use std::io::{self, Read, Write};

@@ -1,8 +1,9 @@
-//! Messages to mirror: mixed sizes, user headers of every kind, ids with and without a value.
+//! Generates the messages that the demo mirrors. They vary in size, have user headers of every
+//! type, and come with and without an id.
 //!
-//! A message is a function of seed, partition and number, so a run can be repeated and a writer
-//! needs no memory. Payloads are 16 bytes to 4 KiB, most of them small, and one in twenty
-//! thousand is 64 KiB; each begins with its partition and number. One id in sixteen is 0.
+//! A message depends only on the seed, its partition and its number, so a run can be repeated and a
+//! writer has nothing to remember. Payloads have 16 bytes to 4 KiB, and most are small, but one in
+//! twenty thousand has 64 KiB. Each begins with its partition and number. One id in sixteen is 0.
 
 use bytes::Bytes;
 use fastrand::Rng;

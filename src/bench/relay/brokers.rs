@@ -1,5 +1,6 @@
-//! Both ends of a measured copy: an upstream topic that is filled once, and an empty destination
-//! topic for every run. They are on loopback brokers in this process or on real servers.
+//! Sets up the two ends of a mirror benchmark: an upstream topic that is filled once, and a new
+//! empty destination topic for every run. They are either on loopback brokers in this process or on
+//! real servers.
 
 use std::io;
 use std::sync::Arc;

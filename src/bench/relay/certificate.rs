@@ -1,4 +1,4 @@
-//! The self-signed certificate with which the loopback brokers of `bench relay --tls` serve.
+//! Creates the self-signed TLS certificate that the loopback brokers use in `bench relay --tls`.
 
 use std::io;
 

@@ -1,12 +1,14 @@
-//! The `copy` peer of `bench relay`: a mirror's I/O without its work, as an upper bound.
+//! The `copy` baseline of `bench relay`. It performs the same network I/O as a mirror but none of
+//! its other work, so its rate is an upper bound for a mirror's.
 //!
 //! ```text
 //! poll ─▶ reply into a buffer, unread but for its count ─▶ a prepared send of that count ─▶ ack
 //! ```
 //!
-//! It has the mirror's runtime, reads, vectored writes and number of connections, and per partition
-//! two replies held or awaited and one send outstanding. Sends are prepared once and repeated: no
-//! record is decoded, checked or saved. It runs in its own process until it is killed.
+//! It uses the same runtime, reads, vectored writes and number of connections as a mirror. For each
+//! partition, two poll replies are buffered or awaited, and one send is outstanding. The sends are
+//! prepared once and repeated, so no record is decoded, checked or saved. It runs in its own
+//! process until it is killed.
 #![allow(clippy::disallowed_methods)] // sockets and threads
 
 use std::cell::{Cell, RefCell};

@@ -1,4 +1,4 @@
-//! The report of `bench relay`.
+//! Collects the measurements of `bench relay`, and formats them as text and as JSON.
 
 use std::time::Duration;
 

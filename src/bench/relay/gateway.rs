@@ -1,4 +1,5 @@
-//! The gateway of `bench relay --gateway`: a process beside the far server, new for every run.
+//! Runs `tidegate gateway` for `bench relay --gateway`. Each run starts a new gateway process, on
+//! the same side of the link as the distant server.
 #![allow(clippy::disallowed_methods)] // sockets and processes
 
 use std::net::{SocketAddr, TcpListener, TcpStream};

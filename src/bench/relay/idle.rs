@@ -1,4 +1,5 @@
-//! `tidegate bench idle`: CPU and memory of a mirror of many partitions without traffic.
+//! `tidegate bench idle` measures the CPU time and the memory that a mirror of many partitions uses
+//! while no messages arrive.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! `tidegate bench relay`: the rate and CPU cost of mirroring, compared with a peer.
+//! `tidegate bench relay` measures the throughput and the CPU cost of mirroring. It alternates runs
+//! of the daemon with runs of a baseline (the peer), which is either a loop over the official SDK
+//! or a program that performs only the I/O.
 //!
 //! ```text
 //! this process      broker, filled once ◀─polls─┐          ┌─sends─▶ broker, new for every run

@@ -1,6 +1,8 @@
-//! The payloads of `bench relay` if their content matters, as it does on a link that compresses.
+//! Supplies realistic payloads for `bench relay`, for cases in which the content matters, such as a
+//! link with compression.
 //!
-//! Without them a benchmark repeats one record, which needs no memory and costs a mirror the same.
+//! Otherwise the benchmark repeats a single record, which needs almost no memory and costs a mirror
+//! just as much to copy.
 #![allow(clippy::disallowed_methods)] // reads a file
 
 use std::fs::File;

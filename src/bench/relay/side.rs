@@ -1,5 +1,6 @@
-//! The copier under measurement: `tidegate run` or a peer. Each runs in its own process, so that
-//! its CPU time can be told apart.
+//! Starts and measures the program that copies messages in one run of `bench relay`, which is
+//! either `tidegate run` or a baseline. Each runs in its own process, so that its CPU time can be
+//! measured separately from that of the brokers.
 #![allow(clippy::disallowed_methods)] // files and processes
 
 use std::path::{Path, PathBuf};

@@ -1,8 +1,9 @@
-//! `tidegate bench strain`: how much of its rate a mirror keeps under one adverse condition.
+//! `tidegate bench strain` measures how much of its throughput a mirror keeps under one adverse
+//! condition, such as a slow disk.
 //!
-//! Runs with the condition ("strained") alternate with runs without it ("easy"). Two strains have
-//! no easy side: `far` is compared with the rate that the round trip allows, and `stall` with the
-//! memory budget.
+//! Runs with the condition ("strained") alternate with runs without it ("easy"). Two conditions
+//! have no easy runs: `far` is compared with the rate that the round trip allows, and `stall`
+//! compares the memory in use with the memory limit.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! `tidegate bench coordination`: what etcd costs a mirror, and how long a partition waits for its
-//! next owner.
+//! `tidegate bench coordination` measures a group of daemons: how much throughput a mirror loses by
+//! coordinating through etcd, and how long a partition pauses when another daemon takes it over.
 
 mod takeover;
 

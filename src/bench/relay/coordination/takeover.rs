@@ -1,4 +1,5 @@
-//! Three daemons that mirror a topic under steady writes, while they are restarted and killed.
+//! Measures how long partitions pause during a takeover. Three daemons mirror a topic under steady
+//! writes, while each is restarted in turn and then one is killed.
 #![allow(clippy::disallowed_methods)] // the clock
 
 use std::path::{Path, PathBuf};

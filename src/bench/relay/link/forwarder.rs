@@ -1,5 +1,6 @@
-//! A TCP proxy that stands for a real server at a site of the link, since the sites have no route
-//! to it. The connections across the link end at the proxy.
+//! A TCP proxy that makes a real Iggy server reachable from one end of the simulated link. The
+//! link's network namespaces have no route to that server, so connections across the link end at
+//! this proxy, which forwards them.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};

@@ -1,8 +1,8 @@
-//! The delay line: a thread that passes packets between two TUN devices. It needs no `netem`, which
-//! many kernels of virtual machines lack.
+//! Simulates the delay and the bandwidth of a link, with a thread that passes packets between two
+//! TUN devices. It does not use `netem`, because the kernels of many virtual machines lack it.
 //!
-//! A line with a rate sends one packet after the other in each direction. Like a router, it queues
-//! the packets that come faster, and drops those that find the queue full.
+//! If the link has a limited rate, each direction sends one packet after the other. Like a router,
+//! it queues the packets that arrive faster than that, and drops those that find the queue full.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,5 +1,6 @@
-//! The loss of single TCP segments. The kernel hands over up to 45 segments as one packet, which
-//! keeps the line cheap, but dropping such a packet would multiply the loss rate.
+//! Simulates packet loss by dropping single TCP segments. The kernel passes up to 45 segments to
+//! the TUN device as one large packet, which keeps the simulation cheap. Dropping all of such a
+//! packet would multiply the loss rate, so it is split and only the lost segments are removed.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! Measures what one run costs a link: its bytes, and the delay for another user of the link.
+//! Measures the load that one run puts on the simulated link: the bytes that cross it, and the
+//! round-trip time that another user of the same link sees meanwhile.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};

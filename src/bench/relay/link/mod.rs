@@ -1,5 +1,6 @@
-//! The link of `bench relay`: two network namespaces, between which real packets are delayed,
-//! queued and lost. Neither has a route to anywhere else.
+//! Simulates a long-distance link for `bench relay`. Two network namespaces stand for the two
+//! sites, and real packets between them are delayed, queued and dropped. Neither namespace has a
+//! route to anywhere else. The *copier* is the daemon, or the program that it is compared with.
 //!
 //! ```text
 //! near site: the copier, a near server ── TUN ── line ── TUN ── far site: a far server

@@ -1,5 +1,6 @@
-//! `tidegate bench relay --matrix`: the daemon on its default settings against the peers, for every
-//! message size and distance that has a target.
+//! `tidegate bench relay --matrix` checks the project's performance targets. It compares the
+//! daemon, on its default settings, with the baseline programs for every message size and distance
+//! that has a target.
 //!
 //! Progress goes to standard error, so that standard output holds only the report.
 

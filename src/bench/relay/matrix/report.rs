@@ -1,4 +1,5 @@
-//! The report of the matrix: every ratio beside its target, as a Markdown table and as JSON.
+//! Formats the result of `bench relay --matrix` as a Markdown table and as JSON. Each measured
+//! ratio between the daemon and its baseline is shown next to its target.
 
 use serde_json::{Value, json};
 

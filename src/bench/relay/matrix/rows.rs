@@ -1,4 +1,5 @@
-//! The rows of the matrix: each workload, its peer and its targets.
+//! Defines the cases that `bench relay --matrix` measures. Each row has a workload, a baseline
+//! program (the peer) to compare with, and the ratios that the daemon should reach.
 
 use std::time::Duration;
 
