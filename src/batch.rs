@@ -1,4 +1,6 @@
-//! Types that all modules share: ids, topic names, fingerprints, gaps and offset maps.
+//! The basic types that all modules share: ids of sources and feeds, topic names, fingerprints that
+//! identify a message, gaps (upstream data that will never be copied), and the maps that translate
+//! upstream offsets to destination offsets.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,6 @@
-//! The settings of every HTTP client, and the download of a document.
+//! The common settings of Tidegate's outgoing HTTP clients, and a blocking download of one
+//! document. A client follows no redirect and uses no proxy, so it talks only to the host that the
+//! configuration names.
 
 use std::sync::Arc;
 use std::time::Duration;

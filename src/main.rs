@@ -1,4 +1,5 @@
-//! The `tidegate` program: arguments in, exit code out.
+//! The entry point of the `tidegate` program. It only passes the command-line arguments to the
+//! library, and returns the library's exit code.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,9 @@
-//! The requests and replies between Tidegate and a plug-in.
+//! The requests and replies that Tidegate exchanges with a source plug-in.
 //!
-//! The crate `tidegate-source` compiles this file too, through a symbolic link, so that neither
-//! crate depends on the other. The encoding is postcard, which has no field names: any change to
-//! these types raises [`VERSION`].
+//! The crate `tidegate-source`, with which plug-ins are written, compiles this same file through a
+//! symbolic link, so that neither crate depends on the other. The types are encoded with postcard,
+//! which writes no field names. Any change to them is therefore incompatible, and must raise
+//! [`VERSION`].
 
 use std::marker::PhantomData;
 

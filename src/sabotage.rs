@@ -1,5 +1,8 @@
-//! Planted bugs, which test that the simulator detects faults. Only tests enable the
-//! feature `sabotage`; without it, [`is`] is a constant.
+//! Deliberate bugs that tests can switch on, to prove that the simulator would detect such a bug.
+//! For example, one makes a mirror resume one message too late.
+//!
+//! Only tests enable the feature `sabotage`. Without it, [`is`] always returns `false`, so the bugs
+//! are compiled out of the program.
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! What a gateway and a daemon receive from each other, and the streams that they pack.
+//! Fuzz targets for the gateway's protocol: the handshake, the unpacking of untrusted blocks, and
+//! the rule that packing and unpacking any stream returns the same bytes.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! The fuzz targets of crate-private parsers. The unit tests and the programs in `.fuzz/` run them.
+//! The fuzz targets for parsers that are private to this crate. Both the unit tests and the fuzzing
+//! programs in `.fuzz/` run them.
 //!
-//! A target panics if an input breaks a promise, and returns whether a parser has accepted it. One
-//! that needs a module's private items has that part in a `fuzz` of the module.
+//! A target panics if an input violates a property that the parser must have. Otherwise it returns
+//! whether the parser accepted the input. If a target needs the private items of a module, that
+//! part of it is in a submodule named `fuzz` there.
 
 mod gateway;
 pub(crate) mod payloads;

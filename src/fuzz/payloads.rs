@@ -1,4 +1,5 @@
-//! What the sender of a webhook chooses: its credentials, and the payload that transforms read.
+//! Fuzz targets for the input that the sender of a webhook controls: its credentials, and the
+//! payload that the transforms parse.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,5 @@
-//! What sources read: the replies of plug-ins and polled servers, log files, and MQTT packets.
+//! Fuzz targets for the input of sources: the replies of plug-ins and polled servers, log files,
+//! and MQTT packets.
 
 use std::io::Read;
 

@@ -1,4 +1,5 @@
-//! What Tidegate has stored and reads again: the keys and values in etcd, and dead letters.
+//! Fuzz targets for data that Tidegate stores and later reads back, and that may have been damaged
+//! in between: the keys and values in etcd, and dead letters.
 
 use std::sync::Arc;
 

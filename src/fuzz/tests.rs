@@ -1,4 +1,5 @@
-//! Runs each target on the inputs that once broke it, its seeds, and mutations of those.
+//! Runs each fuzz target as an ordinary test, on the inputs that once broke it, on its seed inputs,
+//! and on mutations of those.
 #![allow(clippy::disallowed_methods, reason = "the runner has files and a clock")]
 
 #[path = "../../tests/library/fuzz/mutate.rs"]

@@ -1,5 +1,7 @@
-//! Time as a value, and the Gregorian calendar. Nothing here reads a clock: the driver passes the
-//! time in with each event.
+//! Types for monotonic and wall-clock time, and conversions for the Gregorian calendar.
+//!
+//! Nothing here reads a clock. The driver passes the current time in with each event, which lets
+//! the simulator run the same code on simulated time.
 
 mod timestamp;
 

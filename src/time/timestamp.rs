@@ -1,4 +1,5 @@
-//! RFC 3339 timestamps with nanoseconds, as the configuration and polled servers write them.
+//! Parses and formats RFC 3339 timestamps with nanosecond precision, as they appear in the
+//! configuration and in the replies of polled servers.
 
 use std::fmt;
 
