@@ -38,6 +38,7 @@ mod compat;
 pub mod config;
 mod control;
 mod coordination;
+mod daemon;
 mod demo;
 pub mod fanout;
 #[cfg(any(test, feature = "fuzz"))]
@@ -50,6 +51,7 @@ pub mod loopback;
 #[cfg(test)]
 #[path = "../tests/support/manual.rs"]
 mod manual;
+mod ops;
 mod pacing;
 pub mod pg_wire;
 mod plugin_abi;

@@ -8,10 +8,10 @@ use std::fmt;
 use super::board::{Overview, RoutedView};
 use super::metrics::{Family, Out};
 use super::routed_report::unmatched;
-use crate::shard::snapshot::{
-    FileStatus, Latency, Rejection, RoutedSnapshot, SlotStatus, Stages, Watch,
-};
+use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, Stages, Watch};
+use crate::status::files::FileStatus;
 use crate::status::outcomes::Outcome;
+use crate::status::slot::SlotStatus;
 use crate::time::Now;
 
 /// The `wal_status` values of Postgres. All their gauges are 0 while the slot retains no WAL.
@@ -233,8 +233,7 @@ pub(super) fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::Deriver;
-    use super::super::fixture::{at, capture, condition, info_of, running, scrape, shard};
+    use super::super::fixture::{Deriver, at, capture, condition, info_of, running, scrape, shard};
     use super::super::metrics::TextFormat;
     use super::*;
     use crate::admin::View;

@@ -9,9 +9,11 @@ use super::board::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{FileStatus, LsnGap, Rejection, RoutedSnapshot, SlotStatus};
+use crate::shard::snapshot::{LsnGap, Rejection, RoutedSnapshot};
 use crate::status::advice::{Advisor, Names};
+use crate::status::files::FileStatus;
 use crate::status::outcomes::Entry;
+use crate::status::slot::SlotStatus;
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct RoutedReport {

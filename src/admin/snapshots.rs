@@ -6,8 +6,9 @@ use serde::Serialize;
 
 use super::metrics::Out;
 use super::report::tenths;
-use crate::shard::snapshot::{RoutedSnapshot, SlotStatus};
+use crate::shard::snapshot::RoutedSnapshot;
 use crate::status::advice::{TO_DO, with_fix};
+use crate::status::slot::SlotStatus;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;

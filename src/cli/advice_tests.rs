@@ -53,6 +53,7 @@ fn own_reasons(kind: &str) -> BTreeSet<String> {
     let mut own = named_in(&match kind {
         "iggy" => MIRROR_CODE.to_owned(),
         "elasticsearch" | "influxdb" => "ingest/poller".to_owned(),
+        "postgres_cdc" => "ingest/postgres_cdc ingest/postgres".to_owned(),
         _ => format!("ingest/{kind} ingest/{kind}.rs"),
     });
     own.extend(MIRRORS.split(' ').filter(|_| kind == "iggy").map(str::to_owned));

@@ -30,7 +30,6 @@ use self::summary::{Missing, Obstacle, Summary, few};
 use self::survey::Survey;
 use self::topics::Subject;
 use super::clusters::Connections;
-use super::last_seen::LastSeen;
 use super::saved_state::Failure;
 use super::verify::{self, Saved, Scope, Start};
 use super::{Exit, readiness, report};
@@ -38,6 +37,7 @@ use crate::admin_client::AdminError;
 use crate::config::{Config, MirrorPlan, TopicPlan, value};
 use crate::control::offsets::Rules;
 use crate::control::readiness::Names;
+use crate::daemon::last_seen::LastSeen;
 use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket, UnixStream};
 
-use super::notify::{Health, Notifier};
 use super::{Exit, report};
 use crate::admin::gateway::GatewayView;
 use crate::admin::tls::Certificate;
 use crate::config::access::{TlsPlan, is_domain};
 use crate::config::http::listener::TlsFiles;
 use crate::config::{address_problem, with_default_port};
+use crate::daemon::notify::{Health, Notifier};
 use crate::shard::driver::access::Tls;
 use crate::shard::driver::gateway::{Accepted, GatewayOptions, GatewayShards, MAX_STRANGERS};
 use crate::shard::driver::runtime::Runtimes;

@@ -8,9 +8,6 @@ use clap::{Arg, ArgMatches, Args, Command, value_parser};
 
 use super::{Exit, default_config, report};
 use crate::config::iggy_connectors::{self, Validated};
-use crate::config::{Config, RefusedSource};
-use crate::shard::snapshot::SourceFinding;
-use crate::status::{Condition, reason};
 
 const FLAG: &str = "iggy-connectors";
 
@@ -89,16 +86,4 @@ pub(super) fn convert(args: &ConvertArgs) -> Exit {
     report::out(&format!("\n{}", text.expose()));
     config.warnings.iter().for_each(|warning| report::complain(&format!("warning: {warning}")));
     config.refusals().map_or(Exit::Ok, |errors| report::fail_config(false, &errors))
-}
-
-/// What status shows of the refused sources, from `since` on.
-pub(super) fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
-    let finding = |RefusedSource { key, errors, .. }: &RefusedSource| {
-        let lines = errors.iter().map(|error| error.to_string().replace("\n  ", "; "));
-        let detail = lines.collect::<Vec<_>>().join(" | ").replace("to do:    ", "fix: ");
-        let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;
-        let condition = Condition { status, reason: code, detail, advice, since };
-        SourceFinding { source: key.clone(), topic: None, condition }
-    };
-    config.refused.iter().map(finding).collect()
 }

@@ -7,7 +7,6 @@
 
 #[cfg(test)]
 mod advice_tests;
-pub mod announce;
 pub mod check;
 mod check_group;
 mod check_listeners;
@@ -23,17 +22,12 @@ mod default_config;
 mod exit;
 mod gateway;
 mod iggy_connectors;
-mod last_seen;
 mod local_source;
 pub mod log;
 pub mod loopback;
 mod manual;
 #[cfg(test)]
 mod manual_tests;
-mod notify;
-mod observer;
-mod outages;
-mod outcome_log;
 mod panics;
 mod plan;
 mod plugin;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::observer::Observer;
 use super::statedir::{self, StateDir, StateDirError};
 use super::{Exit, panics, report, route_mapping};
 use crate::admin::{self, AdminServer, Board, Daemon, Reloads};
@@ -20,6 +19,7 @@ use crate::config::Config;
 use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
+use crate::daemon::observer::Observer;
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;

@@ -3,11 +3,11 @@
 use super::commands::RunArgs;
 use super::config::Plan;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
-use crate::cli::announce::Announcer;
 use crate::cli::report::Finding;
 use crate::cli::run::{DaemonArgs, EVERY_CAPTURE, serve};
 use crate::cli::{Exit, check_online, route};
 use crate::config::Config;
+use crate::daemon::announce::Announcer;
 use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
 use crate::statefile::inspect::FoundFile;
 

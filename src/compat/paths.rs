@@ -6,6 +6,7 @@
 pub mod admin { pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
     SourceView, View, liveness, readiness, status_report}; }
 pub mod cli {
+    pub use crate::daemon::announce;
     pub use crate::compat::commands::{Arguments, Command};
     pub mod bench { pub use crate::{bench::{capture, hop, postgres, relay, route, saves},
         compat::commands::{BenchCommand, run_bench as run}}; }
@@ -57,6 +58,7 @@ pub mod shard {
         pub use crate::{shard::event::RequestError as Trouble, status::condition};
         pub use crate::control::provision::{NewFeed, Next, Notice, Output,
         Provisioner, Side, options}; }
+    pub use crate::ops::rebuild::search as rebuild;
     pub mod reason { pub use crate::status::reason::*; }
     pub mod saved { pub use crate::{control::saved::SavedSource, compat::control::{CaptureStart,
         SavedCapture, SourceStart, capture_start, known_feeds, source_start}}; }
@@ -76,6 +78,6 @@ pub mod shard_pipeline {
 }
 pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::Reservation as Holding; }
 pub mod shard_pipeline_conns { pub use crate::shard::pipeline::conns::ConnOptions as Wish; }
-pub mod shard_rebuild { pub use crate::shard::rebuild::ReadRequest as Ask; }
+pub mod shard_rebuild { pub use crate::ops::rebuild::search::ReadRequest as Ask; }
 pub mod shard_snapshot { pub use crate::shard::snapshot::ProducerCounters as OutletCounters; }
 pub mod statefile_format { pub use crate::compat::state::decode; }

@@ -7,16 +7,16 @@ use crate::fanout::admission::{Reason, dead_letter_headers};
 use crate::fanout::destinations::Destinations;
 use crate::fanout::explain::{Explanation, explain_sample};
 use crate::fanout::producer::Producer;
-use crate::fanout::route::Router;
-use crate::fanout::route::{BoundRoute, Columns};
+use crate::fanout::route::{BoundRoute, Columns, Router};
 use crate::ingest::postgres_cdc::source::PostgresCdc;
 use crate::pg_wire::Lsn;
 use crate::shard::event::CaptureSpec;
 use crate::shard::pipeline::Pipeline;
 use crate::shard::routed::RoutedSpec;
-use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SlotStatus, SourceStatus};
+use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SourceStatus};
 use crate::statefile::CaptureCounters;
 use crate::statefile::routed::{DeliveryCounters, RoutedState};
+use crate::status::slot::SlotStatus;
 use crate::time::Now;
 
 /// Explains a row of `table`, given as a JSON object; `key` names its key columns in the table's

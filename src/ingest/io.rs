@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::pg_io::{PgCommand, PgConnId, PgEvent};
-use super::postgres_cdc::Spill;
+use super::postgres::row::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::fanout::writer::BatchWriter;

@@ -17,6 +17,7 @@ pub(crate) mod pg_io;
 mod pg_session;
 pub(crate) mod plugin;
 pub(crate) mod poller;
+pub(crate) mod postgres;
 pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
@@ -30,7 +31,7 @@ use self::source::CheckpointError;
 use crate::batch::FeedId;
 pub use crate::compat::ingest::*;
 use crate::config::{RoutedPlan, SourcePlan};
-use crate::statefile::routed::Checkpoint;
+use crate::statefile::routed::{Checkpoint, SLOT_KIND};
 
 /// Creates the source that `routed` describes, positioned at its `saved` checkpoint.
 pub(crate) fn open(
@@ -50,7 +51,7 @@ pub(crate) fn open(
                     (Some((**slot).clone()), snapshots.clone(), guarded.clone())
                 }
                 Some(Checkpoint::Opaque(other)) => {
-                    let (seen, expected) = (other.kind.clone(), postgres_cdc::source::KIND);
+                    let (seen, expected) = (other.kind.clone(), SLOT_KIND);
                     return Err(CheckpointError::Kind { seen, expected });
                 }
             };

@@ -13,14 +13,14 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::file::report::FileStatus;
 use super::io::{SourceCtx, SourceEvent};
-use super::postgres_cdc::source::SlotStatus;
 pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
-use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
+use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
+use crate::status::files::FileStatus;
 use crate::status::reason::Reason;
+use crate::status::slot::SlotStatus;
 use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
 
@@ -259,7 +259,7 @@ impl CheckpointFormat {
     pub fn decode<T: DeserializeOwned>(&self, saved: &Checkpoint) -> Result<T, CheckpointError> {
         let other = |seen: &str| CheckpointError::Kind { seen: seen.into(), expected: self.kind };
         match saved {
-            Checkpoint::Slot(..) => Err(other(super::postgres_cdc::source::KIND)),
+            Checkpoint::Slot(..) => Err(other(SLOT_KIND)),
             Checkpoint::Opaque(saved) if saved.kind != self.kind => Err(other(&saved.kind)),
             Checkpoint::Opaque(saved) if saved.version != self.version => {
                 Err(CheckpointError::Version { seen: saved.version, expected: self.version })

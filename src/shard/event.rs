@@ -15,7 +15,7 @@ use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
-use crate::ingest::postgres_cdc::Spill;
+use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::pacing::{Grant, PathKey, TransferReport};
 use crate::shard::admin_command::{Abandon, Answer, SnapshotOrder};

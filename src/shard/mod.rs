@@ -2,7 +2,7 @@
 //!
 //! [`pipeline`] makes the decisions and is pure. [`driver`] is the only code that touches the
 //! kernel, and [`event`] defines the commands and events between the two. [`snapshot`] holds the
-//! values that a shard publishes. [`rebuild`] recovers a lost position for the command line.
+//! values that a shard publishes.
 //! [`nodes`] identifies the servers of a cluster, and [`ballot`] reads an end offset from a quorum
 //! of them.
 
@@ -15,7 +15,6 @@ pub mod mailbox;
 pub(crate) mod mirror;
 pub mod pin;
 pub mod pipeline;
-pub mod rebuild;
 pub(crate) mod routed;
 pub mod snapshot;
 pub(crate) mod wait;

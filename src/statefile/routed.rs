@@ -9,6 +9,8 @@ use crate::batch::TopicName;
 
 /// The kind of the entry with the destination offsets of `exactly_once`. No source has it.
 pub(crate) const OFFSETS_KIND: &str = "exactly_once";
+/// The kind of source that saves a [`Checkpoint::Slot`].
+pub(crate) const SLOT_KIND: &str = "postgres_cdc";
 
 /// The entry of one routed source.
 #[derive(Clone, Debug, PartialEq)]

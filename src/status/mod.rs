@@ -2,6 +2,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
+pub(crate) mod files;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod member_report;
@@ -11,6 +12,7 @@ pub(crate) mod readiness;
 pub(crate) mod reason;
 pub(crate) mod reload;
 mod remedies;
+pub(crate) mod slot;
 pub(crate) mod snapshots;
 pub(crate) mod traffic;
 

@@ -7,7 +7,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::Config;
 use crate::control::paths::PathControllers;
 use crate::iggy_wire::{Request, SendTo};
-use crate::ingest::postgres_cdc::Spill;
+use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::event::{Command, Event, Failure, FromControl, Input, Output, ToControl};

@@ -121,7 +121,7 @@ fn codecs_and_decisions_touch_neither_kernel_nor_clock() {
         "src/statefile/",
         "src/shard/client/",
         "src/shard/pipeline",
-        "src/shard/rebuild",
+        "src/ops/rebuild/search",
         "src/shard/event.rs",
         "src/shard/snapshot.rs",
         "src/shard/cluster/q",
@@ -211,8 +211,14 @@ fn the_wire_cannot_panic_on_what_it_reads() {
 
 #[test]
 fn unsafe_code_lives_in_the_driver_only() {
-    // The checksum has one call into code for a CPU feature that it has detected.
-    const DRIVER: [&str; 3] = ["src/shard/driver", "src/shard/pin.rs", "src/iggy_wire/checksum.rs"];
+    // The checksum has one call into code for a CPU feature that it has detected, and only
+    // a benchmark creates network namespaces.
+    const DRIVER: [&str; 4] = [
+        "src/bench/relay/link/netns.rs",
+        "src/shard/driver",
+        "src/shard/pin.rs",
+        "src/iggy_wire/checksum.rs",
+    ];
     let mut wrong = Vec::new();
     for file in sources().iter().filter(|file| !DRIVER.iter().any(|d| file.path.starts_with(d))) {
         for (line, _) in file.find_any(&["unsafe ", "unsafe{"]) {

@@ -95,7 +95,8 @@ impl Source {
     pub fn refusal_codes(&self) -> Vec<String> {
         const OPENINGS: [&str; 5] =
             ["refusal(", "refuse(", "stop(", "Level::Refusal,", "Level::Wait,"];
-        if !self.path.starts_with("src/ingest/postgres_cdc/setup") {
+        const FILES: [&str; 2] = ["src/ingest/postgres_cdc/setup", "src/ingest/postgres/finding"];
+        if !FILES.iter().any(|path| self.path.starts_with(path)) {
             return Vec::new();
         }
         let lines: Vec<&str> = self.text.lines().take(self.shipped.lines().count()).collect();

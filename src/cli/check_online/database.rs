@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, Tables};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::setup::failover::of_connection;
 use crate::ingest::postgres_cdc::setup::{
-    Ask, Finding, Level, RowMoves, Saved, Session, Setup, SetupOptions, Step,
+    Ask, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::settings::{Settings, results};

@@ -11,7 +11,7 @@ use crate::cli::report::{Class, Finding};
 use crate::config::{DeliveryPlan, RequireDurable, RoutedPlan};
 use crate::fanout::ensure::{durability_problem, topic_options_with};
 use crate::iggy_wire::TopicInfo;
-use crate::ingest::postgres_cdc::setup::{Finding as Found, Level};
+use crate::ingest::postgres::finding::{Finding as Found, Level};
 use crate::shard::event::{PgConnError, TlsFault};
 
 /// All findings about one source. `running`: a daemon moves its position during the check.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use super::database::Database;
 use crate::config::{CapturePlan, Decoder, RoutedPlan, TableName, Tables};
-use crate::ingest::postgres_cdc::setup::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::snapshot::catalog;
 use crate::pg_wire::query::Rows;
 use crate::shard::driver::pg::link::PgLink;

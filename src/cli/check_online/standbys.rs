@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::database::answer;
 use crate::config::postgres::TargetSession;
 use crate::config::{CapturePlan, PostgresPlan};
-use crate::ingest::postgres_cdc::setup::Finding;
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, Node};
 use crate::shard::driver::pg::link::PgLink;
 use crate::shard::driver::resolve::Resolver;

@@ -10,7 +10,7 @@ use crate::config::{ClusterPlan, PostgresPlan};
 use crate::control::Control;
 use crate::control::sources::Failure;
 use crate::iggy_wire::Request;
-use crate::ingest::postgres_cdc::source::errors::disconnected;
+use crate::ingest::postgres::errors::disconnected;
 use crate::ingest::source::SourceError;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::pg::link::PgLink;

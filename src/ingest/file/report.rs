@@ -5,14 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
-
 use super::entry::{Entry, Presence, Stage};
 use super::io::{Inode, Packing, Skip, Skipped, shown};
 use super::registry::Registry;
 use crate::config::{FilePlan, MAX_LINE_BYTES};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::status::advice::with_fix;
+use crate::status::files::FileStatus;
 use crate::status::outcomes::Outcome;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
@@ -22,19 +21,6 @@ const POSITIONS_SHOWN: usize = 3;
 const PATH_BYTES_SHOWN: usize = 300;
 /// Status names a file that ends within a line once it has been unchanged for this long.
 const UNFINISHED_AFTER: Duration = Duration::from_secs(1);
-
-/// The figures of a file source.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct FileStatus {
-    /// Files that are followed.
-    pub followed: u64,
-    /// Bytes of those files that are not acked.
-    pub backlog_bytes: u64,
-    /// Bytes that were seen in a file and could not be sent, since the first start.
-    pub lost_bytes: u64,
-    /// Empty lines that were skipped, since the daemon started.
-    pub empty_lines: u64,
-}
 
 /// What a listing has changed.
 #[derive(Default)]

@@ -3,15 +3,12 @@
 //! A row is copied without its excluded columns before it is routed, encoded or described, so no
 //! later step can reveal them. [`guard`] decides which columns those are while tables change,
 //! [`history`] follows them across restarts, [`places`] finds them in old changes, and [`shapes`]
-//! notices the DDL that no change shows. [`labels`] writes headers and ids, [`names`] checks the
-//! configured names against a catalog, and [`redact`] removes values from the server's errors.
+//! notices the DDL that no change shows. The parts that a polling source needs too are in
+//! [`crate::ingest::postgres::columns`].
 
 pub(crate) mod guard;
 pub(crate) mod history;
-pub(crate) mod labels;
-pub(crate) mod names;
 mod places;
-pub(crate) mod redact;
 pub(crate) mod shapes;
 #[cfg(test)]
 mod tests;
@@ -22,10 +19,10 @@ use hashbrown::HashMap;
 
 use self::guard::{Guard, TableColumns};
 use self::history::ColumnHistory;
-use self::labels::Labels;
-use super::relation::MAX_RELATIONS;
-use super::{Relation, Row};
 use crate::config::ColumnRules;
+use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::relation::{MAX_RELATIONS, Relation};
+use crate::ingest::postgres::row::Row;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Tuple, TupleBuilder};

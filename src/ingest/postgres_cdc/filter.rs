@@ -1,9 +1,9 @@
 //! Selects the rows to deliver: those of captured tables and operations that are not acked yet.
 
 use super::StreamError;
-use super::relation::Relations;
-use super::row::{Item, Op, Row, TxHead};
 use super::stream::{StreamCounters, StreamOptions};
+use crate::ingest::postgres::relation::Relations;
+use crate::ingest::postgres::row::{Item, Op, Row, TxHead};
 use crate::pg_wire::pgoutput::{OldKind, Tuple};
 
 /// A row that is not acked yet.

@@ -6,9 +6,10 @@
 
 use hashbrown::{HashMap, HashSet};
 
-use super::setup::{Finding, Level, WAL_END, read_all};
+use super::setup::{WAL_END, read_all};
 use crate::batch::{Custody, KnownTable};
 use crate::config::Tables;
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;

@@ -17,18 +17,14 @@ pub mod backlog;
 pub mod coalesce;
 pub(crate) mod columns;
 pub mod confirm;
-pub mod envelope;
 mod error;
 mod filter;
 mod headroom;
 pub mod ids;
 pub mod lineage;
 pub(crate) mod membership;
-pub(crate) mod naming;
 pub(crate) mod partitions;
 pub mod position;
-pub mod relation;
-pub mod row;
 pub(crate) mod schemas;
 pub mod setup;
 pub(crate) mod snapshot;
@@ -40,12 +36,15 @@ pub(crate) mod test_decoding;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod wire;
 
-pub use envelope::{Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Rendered};
+pub use crate::ingest::postgres::envelope::{
+    Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Rendered,
+};
+pub use crate::ingest::postgres::relation::{Relation, RelationColumn};
+pub use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 pub use error::StreamError;
 pub use position::{Position, Timelines, Unfinished};
-pub use relation::{Relation, RelationColumn};
-pub use row::{Item, Op, Row, Spill, TxHead};
 pub use setup::{Setup, SetupDone, SetupOptions};
 pub use stream::{Stream, StreamCounters, StreamOptions};
 
 pub use crate::compat::paths::ingest_postgres_cdc::*;
+pub use crate::ingest::postgres::{envelope, relation, row};

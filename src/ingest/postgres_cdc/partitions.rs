@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::setup::{Finding, Level, few, read_all};
+use super::setup::{few, read_all};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{TableName, Tables};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::query::{Rows, quote_literal};
 
 /// The partitions and roots that are remembered (I5).

@@ -9,9 +9,10 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use super::setup::{Finding, Level, WAL_END, few, read_all};
+use super::setup::{WAL_END, few, read_all};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;

@@ -14,7 +14,6 @@ mod column_rules;
 mod detached;
 pub(super) mod facts;
 pub(crate) mod failover;
-mod finding;
 pub(crate) mod fixes;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod fixture;
@@ -37,10 +36,10 @@ use super::columns::guard::TableColumns;
 use super::columns::history::ColumnHistory;
 use super::lineage;
 use super::position::{Timelines, config_hash};
-use super::relation::Domain;
 use super::schemas::{Selection, Survey};
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, Tables};
+use crate::ingest::postgres::relation::Domain;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
     Identity, SlotCreated, SlotOptions, create_slot_sql, enable_failover_sql, identify_system,
@@ -55,8 +54,9 @@ use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
 use sql::Which;
 use state::State;
 
+pub use crate::ingest::postgres::errors::of_passing_login;
+pub use crate::ingest::postgres::finding::{Finding, Level, Refusal};
 pub(super) use facts::read_all;
-pub use finding::{Finding, Level, Refusal};
 pub(super) use judge::few;
 pub(crate) use moves::RowMoves;
 pub use names::{Missed, Names};
@@ -64,7 +64,7 @@ pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
 pub(super) use sql::{LOCK_TIMEOUT, WAL_END};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
-pub use trouble::{Poison, StreamFailure, of_notice, of_passing_login, of_stream_error};
+pub use trouble::{Poison, StreamFailure, of_notice, of_stream_error};
 pub use watch::Watch;
 
 /// The set-up state machine.

@@ -16,8 +16,8 @@
 use hashbrown::HashMap;
 use twox_hash::XxHash3_64;
 
-use super::row::Spill;
 use super::subtransactions::{MAX_RUNS, Subtransactions};
+use crate::ingest::postgres::row::Spill;
 use crate::pg_wire::Lsn;
 
 /// Bytes of a chunk, a multiple of every block size.

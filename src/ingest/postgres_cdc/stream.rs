@@ -17,17 +17,18 @@ use super::StreamError;
 use super::filter::{Filter, Numbered};
 use super::lineage::Claims;
 use super::position::Position;
-use super::relation::{Domain, Relations};
-use super::row::{Item, Op, Row, Spill, TxHead};
 use super::spill::{Replay, ReplayStep, Spool};
 use super::test_decoding::{Lines, TableFact};
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, Tables};
+use crate::ingest::postgres::relation::{Domain, Relations};
+use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 use crate::ingest::{Mode, Source};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Message, OldKind, RelationIds, Tuple};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{self, Replication};
+pub use crate::status::slot::StreamCounters;
 
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
 pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
@@ -52,21 +53,6 @@ pub struct StreamOptions {
     pub facts: Vec<TableFact>,
     /// Bytes of open transactions that may stay in memory.
     pub spool_memory: usize,
-}
-
-/// Counts of transactions, and of input that produced no item.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StreamCounters {
-    /// Transactions that came to their end, repeats not counted.
-    pub transactions: u64,
-    /// Transactions that were already delivered.
-    pub repeated_transactions: u64,
-    /// Already delivered rows of the transaction in which the last run ended.
-    pub repeated_rows: u64,
-    /// Rows of tables and operations that are not captured.
-    pub filtered_rows: u64,
-    /// Logical messages whose prefix is not listed.
-    pub logical_messages: u64,
 }
 
 /// The state machine of one replication stream.

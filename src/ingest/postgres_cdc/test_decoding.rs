@@ -7,8 +7,8 @@
 use hashbrown::HashMap;
 
 use super::StreamError;
-use super::relation::{ColumnDraft, Relation, Relations};
-use super::row::Op;
+use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
+use crate::ingest::postgres::row::Op;
 use crate::pg_wire::pgoutput::{Full, OldKind, Tuple, TupleBuilder};
 use crate::pg_wire::test_decoding::{self, Change, Fields, Identifier};
 use crate::pg_wire::{Lsn, oid};
@@ -264,7 +264,7 @@ impl Table {
     }
 }
 
-pub(super) fn table_key(schema: &str, name: &str) -> String {
+pub(crate) fn table_key(schema: &str, name: &str) -> String {
     format!("{schema}\0{name}")
 }
 

@@ -8,8 +8,7 @@ use super::settings;
 use super::sql::table_name;
 use super::tracking::{HELD_ROWS, Rule};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
-use crate::ingest::postgres_cdc::setup::fixes::quoted;
-use crate::ingest::postgres_cdc::setup::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
 use crate::status::advice::sql_name;
 

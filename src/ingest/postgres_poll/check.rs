@@ -5,7 +5,7 @@ use super::key::Key;
 use super::tracking::Limits;
 use super::{probe, sql};
 use crate::config::{PollPlan, TableName};
-use crate::ingest::postgres_cdc::setup::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 use crate::time::UnixMicros;

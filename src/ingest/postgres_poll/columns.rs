@@ -4,8 +4,8 @@ use std::slice;
 
 use super::catalog::Layout;
 use crate::config::{ColumnRules, PollPlan, TableName};
-use crate::ingest::postgres_cdc::columns::names::{self, Described};
-use crate::ingest::postgres_cdc::setup::Finding;
+use crate::ingest::postgres::columns::names::{self, Described};
+use crate::ingest::postgres::finding::Finding;
 
 /// Refuses an excluded column in the cursor, which status, the state file and the ids show.
 pub(super) fn excluded_key(layout: &Layout) -> Option<Finding> {

@@ -12,14 +12,14 @@ use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::Position;
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres_cdc::columns::labels::Labels;
-use crate::ingest::postgres_cdc::envelope::IggyRows;
-use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
-use crate::ingest::postgres_cdc::source::errors::unroutable;
-use crate::ingest::postgres_cdc::{
-    Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, TxHead,
-    naming,
+use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::envelope::{
+    Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
 };
+use crate::ingest::postgres::errors::unroutable;
+use crate::ingest::postgres::naming;
+use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
+use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::data_row::{self, Field, Values};

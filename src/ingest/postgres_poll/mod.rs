@@ -46,9 +46,9 @@ use self::table::{Request, Table};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::pg_io::{PgConnError, PgConnId, PgEvent};
 use super::pg_session::{READ_BYTES, ReadBuffer, Session};
-use super::postgres_cdc::columns::redact;
-use super::postgres_cdc::setup::{Finding, Level};
-use super::postgres_cdc::source::errors::disconnected;
+use super::postgres::columns::redact;
+use super::postgres::errors::disconnected;
+use super::postgres::finding::{Finding, Level};
 use super::source::{
     BatchId, CheckpointError, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop,
     Unsealed,

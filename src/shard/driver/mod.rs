@@ -32,7 +32,6 @@ pub mod link;
 pub(crate) mod log_limit;
 mod login;
 pub(crate) mod meter;
-pub(crate) mod netns;
 pub(crate) mod notify;
 mod packing;
 pub mod pg;

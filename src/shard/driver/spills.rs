@@ -20,7 +20,7 @@ use monoio::fs::{File, OpenOptions};
 use super::notify::Notify;
 use super::queue::EventQueue;
 use crate::batch::FeedId;
-use crate::ingest::postgres_cdc::Spill;
+use crate::ingest::postgres::row::Spill;
 use crate::shard::event::Event;
 use crate::statefile::store::MODE;
 

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use super::Path;
 use super::loss::{VNET_HEADER, surviving, wire_bytes};
+use super::netns::wait_readable;
 use crate::cli::report::complain;
-use crate::shard::driver::netns::wait_readable;
 
 /// The bytes in flight in one direction beyond which packets are dropped: 3 GB/s at 160 ms.
 const CAPACITY: usize = 256 << 20;

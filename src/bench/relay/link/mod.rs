@@ -11,6 +11,7 @@ mod forwarder;
 mod line;
 mod loss;
 mod meter;
+mod netns;
 
 use std::fs::{self, File};
 use std::io;
@@ -25,10 +26,10 @@ use socket2::SockRef;
 pub(super) use self::forwarder::Forwarder;
 use self::line::Line;
 pub(super) use self::meter::{LinkUse, Meter};
+use self::netns::{Namespace, create_tun};
 use crate::bench::error::BenchError;
 use crate::bench::figures::rounded;
 use crate::bench::{flags, name_of};
-use crate::shard::driver::netns::{Namespace, create_tun};
 
 /// The addresses of the two ends, from the range that RFC 2544 reserves for benchmarks.
 const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);

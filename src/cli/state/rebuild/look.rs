@@ -16,11 +16,11 @@ use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, TopicInfo, Verify};
 use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;
+use crate::ops::rebuild::search::agreement::{Agreement, Evidence, agreed};
+use crate::ops::rebuild::search::entry::Identity;
+use crate::ops::rebuild::search::reverse::reversed;
+use crate::ops::rebuild::search::{Counted, ReadRequest, Refusal, Search, Side, Step, Verdict};
 use crate::shard::driver::clock::wall;
-use crate::shard::rebuild::agreement::{Agreement, Evidence, agreed};
-use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::reverse::reversed;
-use crate::shard::rebuild::{Counted, ReadRequest, Refusal, Search, Side, Step, Verdict};
 use crate::statefile::{FeedState, LastMessage};
 use crate::time::UnixMicros;
 

@@ -10,10 +10,10 @@ use super::look::{Answer, Looked, Searched};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::cli::report::table;
 use crate::config::TopicPlan;
-use crate::shard::rebuild::agreement::{Agreement, trimmed_position};
-use crate::shard::rebuild::entry::{Accepted, Identity, accepted, found, lost, missing};
-use crate::shard::rebuild::matching::Place;
-use crate::shard::rebuild::{Refusal, Verdict};
+use crate::ops::rebuild::search::agreement::{Agreement, trimmed_position};
+use crate::ops::rebuild::search::entry::{Accepted, Identity, accepted, found, lost, missing};
+use crate::ops::rebuild::search::matching::Place;
+use crate::ops::rebuild::search::{Refusal, Verdict};
 use crate::statefile::FeedState;
 
 /// One line of the report.
@@ -439,7 +439,7 @@ fn span(first: u64, last: u64) -> Value {
 
 /// Notes that the result rests on fewer messages than usual.
 fn thin(place: Place, tail: u64) -> String {
-    use crate::shard::rebuild::TAIL_MESSAGES;
+    use crate::ops::rebuild::search::TAIL_MESSAGES;
     let compared = place.compared;
     if compared < tail {
         let from = place.offset + 1 - compared;

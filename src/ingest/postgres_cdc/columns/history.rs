@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::guard::TableColumns;
 use crate::config::{ColumnRules, TableName};
-use crate::ingest::postgres_cdc::setup::Finding;
+use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
 use crate::statefile::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use crate::status::reason;

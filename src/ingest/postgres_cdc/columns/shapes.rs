@@ -7,8 +7,9 @@
 use hashbrown::HashMap;
 
 use super::guard::TableColumns;
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::setup::facts::Record;
-use crate::ingest::postgres_cdc::setup::{Finding, read_all};
+use crate::ingest::postgres_cdc::setup::read_all;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;

@@ -1,13 +1,15 @@
 //! Which columns are sent as tables change, and the headers and ids that columns give.
 
-use super::labels::id_of;
 use super::*;
 use crate::config::column_rules::tests::parse;
 use crate::config::{TableName, Tables};
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::pg_io::PgEvent;
-use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
-use crate::ingest::postgres_cdc::{Op, StreamError, TxHead};
+use crate::ingest::postgres::columns::labels::id_of;
+use crate::ingest::postgres::columns::redact;
+use crate::ingest::postgres::relation::{ColumnDraft, Relations};
+use crate::ingest::postgres::row::{Op, TxHead};
+use crate::ingest::postgres_cdc::StreamError;
 use crate::pg_wire::pgoutput::{Column, OldKind};
 use crate::pg_wire::{ServerError, oid, test_decoding};
 use crate::statefile::guarded::GuardedColumn;

@@ -6,7 +6,8 @@ use hashbrown::HashMap;
 use super::{Coverage, Survey, Surveyed};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{TableName, Tables};
-use crate::ingest::postgres_cdc::setup::{Finding, Level, few};
+use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres_cdc::setup::few;
 use crate::pg_wire::Lsn;
 
 /// The tables and schemas that are remembered (I5). Further tables are captured all the same.

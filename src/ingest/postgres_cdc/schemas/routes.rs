@@ -2,7 +2,7 @@
 
 use crate::config::{CapturePlan, TableName, Tables};
 use crate::fanout::producer::Producer;
-use crate::ingest::postgres_cdc::Relation;
+use crate::ingest::postgres::relation::Relation;
 
 /// Such a table may be replaced by another of the same name, so a routing column that it lacks is
 /// a warning and not a stop.

@@ -1,7 +1,7 @@
 //! The finding of a new slot that waits for open transactions.
 
-use super::finding::{Finding, Level};
 use super::{Answer, facts};
+use crate::ingest::postgres::finding::{Finding, Level};
 
 /// Names the transactions in the answer to [`super::sql::BLOCKERS`].
 pub(super) fn finding(slot: &str, answer: &Answer) -> Finding {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::detached::{Orphan, Parent};
 use super::facts::{ColumnFact, read_all};
-use super::finding::{Finding, Level};
 use super::judge::Identities;
 use super::sql::{self, Which};
 use crate::config::{ColumnRules, Decoder, TableName};
+use crate::ingest::postgres::columns::names::{self, Described};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::history::ColumnHistory;
-use crate::ingest::postgres_cdc::columns::names::{self, Described};
 use crate::ingest::postgres_cdc::columns::shapes::Shape;
 use crate::pg_wire::query::Rows;
 

@@ -3,10 +3,10 @@
 //! Such a table is known from an earlier set-up. One that came and went unseen is recognized by the
 //! trace that this leaves in the catalog, and by having most of the parent's columns.
 
-use super::finding::{Finding, Level};
 use crate::config::{ColumnRules, TableName};
+use crate::ingest::postgres::columns::names;
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::columns::history::{self, ColumnHistory};
-use crate::ingest::postgres_cdc::columns::names;
 
 /// A table that may have had partitions or children.
 pub(super) struct Parent {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::finding::Finding;
 use crate::config::TableName;
-use crate::ingest::postgres_cdc::relation::Domain;
+use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres::relation::Domain;
 use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;

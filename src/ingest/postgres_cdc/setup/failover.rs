@@ -11,10 +11,10 @@ mod tests;
 
 use super::SetupOptions;
 use super::facts::{Record, Server, Slot, records};
-use super::finding::{Finding, Level};
 use crate::config::PostgresPlan;
 use crate::config::postgres::TargetSession;
 use crate::ingest::pg_io::PgConnError;
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Notice;
 use crate::pg_wire::query::Rows;
 use crate::status::reason::STANDBY_AWAITED;

@@ -1,6 +1,7 @@
 //! The steps that several findings advise, as templates of [`crate::status::advice`].
 
 use crate::config::{TableName, Tables};
+use crate::ingest::postgres::finding::quoted;
 use crate::pg_wire::Lsn;
 use crate::status::advice::{sql_name, toml_text};
 
@@ -81,9 +82,4 @@ pub fn renamed(tables: &Tables, (was, now): (&TableName, &TableName), has_heir: 
         fix += &format!("; or skip them permanently with {}", setting(&kept));
     }
     fix
-}
-
-/// A table as a statement in advice names it.
-pub fn quoted(table: &TableName) -> String {
-    format!("{}.{}", sql_name(&table.schema), sql_name(&table.name))
 }

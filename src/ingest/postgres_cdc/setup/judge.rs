@@ -9,12 +9,11 @@ use std::time::Duration;
 use self::columns::narrowed;
 pub use self::columns::{columns, payload, routing, text_only};
 pub use self::identity::Identities;
-use super::SetupOptions;
 use super::facts::{Publication, Published, Server, Slot, Table};
-use super::finding::{Finding, Level};
-use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET, quoted};
-use super::sql;
+use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
+use super::{SetupOptions, sql};
 use crate::config::{Decoder, Operations, TableName, Tables};
+use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::status::advice::{is_inert, sql_name};
 
 const LEAVE_OUT: &str = "leave it out of `tables`";

@@ -2,9 +2,9 @@
 
 use super::SetupOptions;
 use super::facts::{ColumnFact, Table};
-use super::finding::{Finding, Level};
 use super::judge::{Identities, few};
 use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName};
+use crate::ingest::postgres::finding::{Finding, Level};
 
 /// The settings that decide whether rows move, and what their old place is told.
 #[derive(Clone, Debug)]

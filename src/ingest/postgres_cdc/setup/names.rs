@@ -2,11 +2,11 @@
 //! table that leaves the publication: its rows just stop.
 
 use super::facts::{Record, Table, read_all};
-use super::finding::{Finding, Level};
 use super::fixes::ACCEPT;
 use super::{SetupOptions, judge, sql};
 use crate::batch::{Custody, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 

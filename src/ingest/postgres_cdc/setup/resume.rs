@@ -3,8 +3,8 @@
 
 use super::SetupOptions;
 use super::facts::Slot;
-use super::finding::{Finding, Level};
 use super::fixes::{ACCEPT, RESET};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::Identity;

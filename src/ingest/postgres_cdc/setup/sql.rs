@@ -5,9 +5,9 @@ use std::fmt::Write;
 
 use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
-use super::fixes::quoted;
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, TableName};
+use crate::ingest::postgres::finding::quoted;
 use crate::ingest::postgres_cdc::columns::shapes::SHAPE;
 use crate::ingest::postgres_cdc::partitions::HAS_MOVED;
 use crate::ingest::postgres_cdc::schemas::selects;

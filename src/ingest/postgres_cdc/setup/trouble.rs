@@ -3,8 +3,8 @@
 //! Messages are in the language of `lc_messages`, which only a superuser may set, so the
 //! classification relies on the SQLSTATE and the routine.
 
-use super::finding::{Finding, is_in_recovery};
 use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SKIP};
+use crate::ingest::postgres::finding::{Finding, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
 /// The reaction to a stream that the server ended.
@@ -42,12 +42,6 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
         ),
         _ => StreamFailure::Retry(Finding::of_error(&format!("slot {slot:?}"), error)),
     }
-}
-
-/// The finding for a login that was refused because the server is full, starting or stopping, not
-/// because of the credentials.
-pub fn of_passing_login(address: &str, error: &ServerError) -> Finding {
-    Finding::of_error(&format!("login to {address}"), error)
 }
 
 /// A notice that means lost changes: Postgres 18 skips what it cannot decode, and only warns.

@@ -1,28 +1,10 @@
 //! Monitors how much WAL the slot retains, and how close it is to being invalidated.
 
 use super::facts::records;
-use super::finding::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
-
-/// The slot's WAL retention, as the server reports it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Watch {
-    /// End of the server's log.
-    pub wal_end: Lsn,
-    /// Bytes of log that cannot be removed because of the slot.
-    pub retained: u64,
-    /// Bytes that were not confirmed yet.
-    pub unconfirmed: u64,
-    /// `reserved`, `extended`, `unreserved`, `lost`.
-    pub wal_status: String,
-    /// The bytes of WAL that can be written before the slot may be lost; `None` without a limit.
-    pub safe_wal_size: Option<i64>,
-    /// Why the slot was invalidated.
-    pub invalid: Option<String>,
-    /// The server's oldest open transaction. WAL is retained from its start, whatever is confirmed.
-    pub oldest: Option<String>,
-}
+pub use crate::status::slot::Watch;
 
 impl Watch {
     /// Parses the query result; `None` if the slot is gone.

@@ -3,8 +3,10 @@
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
 use crate::config::{ColumnFilter, TableName};
+use crate::ingest::postgres::finding;
+use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres_cdc::setup::LOCK_TIMEOUT;
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
-use crate::ingest::postgres_cdc::setup::{Finding, LOCK_TIMEOUT, fixes};
 use crate::pg_wire::oid;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;
@@ -234,7 +236,7 @@ fn without_key(table: &TableName) -> Finding {
         format!(
             "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
              (<columns>);`; or give it such an identity; or name it in snapshot_exclude",
-            fixes::quoted(table)
+            finding::quoted(table)
         ),
     )
 }
@@ -258,7 +260,7 @@ fn judge_access(
     filter: &ColumnFilter,
     denied: &[String],
 ) -> Result<(), Finding> {
-    let (role, quoted) = (sql_name(&row.text("role")?), fixes::quoted(table));
+    let (role, quoted) = (sql_name(&row.text("role")?), finding::quoted(table));
     if !row.flag("may_use")? || !denied.is_empty() {
         let schema = sql_name(&table.schema);
         let select = match (filter.is_empty(), denied) {

@@ -25,4 +25,4 @@ pub(super) mod window;
 pub(crate) const PREFIX: &str = "tidegate.snapshot";
 
 /// Set in the number of a snapshot row, so that its id differs from that of every change.
-pub(super) const ORDINAL_FLAG: u64 = 1 << 61;
+pub(crate) const ORDINAL_FLAG: u64 = 1 << 61;

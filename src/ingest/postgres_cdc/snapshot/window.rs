@@ -9,7 +9,7 @@ use std::str::FromStr;
 use hashbrown::HashMap;
 use twox_hash::XxHash3_128;
 
-use crate::ingest::postgres_cdc::{Op, Row};
+use crate::ingest::postgres::row::{Op, Row};
 use crate::pg_wire::data_row::put_value;
 use crate::pg_wire::pgoutput::Column;
 

@@ -14,16 +14,19 @@ use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::Position;
 use crate::fanout::writer::{BatchWriter, Message};
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::envelope::{
+    Debezium, Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
+};
+use crate::ingest::postgres::errors::unroutable;
+use crate::ingest::postgres::naming;
+use crate::ingest::postgres::relation::Relation;
+use crate::ingest::postgres::row::{Op, Row, TxHead};
+use crate::ingest::postgres_cdc::Timelines;
 use crate::ingest::postgres_cdc::columns::ColumnSelector;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
-use crate::ingest::postgres_cdc::columns::labels::Labels;
-use crate::ingest::postgres_cdc::envelope::{Debezium, IggyRows};
 use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::schemas::SchemaRoutes;
-use crate::ingest::postgres_cdc::{
-    Envelope, EnvelopeError, EnvelopeOptions, NoPayload, Op, Relation, Rendered, Row, Timelines,
-    TxHead, naming,
-};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::statefile::guarded::GuardedTable;
@@ -322,7 +325,7 @@ impl RowEncoder {
         self.schema_routes.prepare(batch.producer(), relation);
         let route = batch
             .bind((schema, name), &columns)
-            .map_err(|error| super::errors::unroutable(schema, name, &error))?;
+            .map_err(|error| unroutable(schema, name, &error))?;
         let conversion = |index: usize| naming::conversion(relation.columns[index].base_oid);
         let route = Arc::new(route.with_conversions(conversion));
         let is_unknown = |index: usize| relation.identity != b'f' && !relation.columns[index].key;
@@ -509,7 +512,7 @@ impl Columns for RowMessage<'_, '_, '_> {
 mod tests {
     use super::*;
     use crate::config::Tables;
-    use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
+    use crate::ingest::postgres::relation::{ColumnDraft, Relations};
     use crate::pg_wire::pgoutput::{Column, OldKind, TupleBuilder};
 
     fn tuple(columns: &[Column<'_>]) -> TupleBuilder {

@@ -1,59 +1,12 @@
 //! Maps the errors of Postgres and of its stream to the feed's policy: retry, or stop.
 
-use crate::config::TableName;
-use crate::fanout::route::RouteError;
-use crate::ingest::pg_io::PgConnError;
+use crate::ingest::postgres::columns::redact;
+use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres_cdc::StreamError;
-use crate::ingest::postgres_cdc::columns::redact;
-use crate::ingest::postgres_cdc::setup::{
-    Finding, Level, Poison, StreamFailure, fixes, of_passing_login, of_stream_error,
-};
+use crate::ingest::postgres_cdc::setup::{Poison, StreamFailure, fixes, of_stream_error};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
-use crate::status::advice::{toml_text, with_fix};
-use crate::status::reason::{self, Reason};
-
-/// A finding that prevents streaming. One that needs an operator becomes a reason of its own.
-pub(super) fn refused(finding: Finding) -> SourceError {
-    if finding.level == Level::Wait {
-        let (reason, detail) = finding.condition(reason::CAPTURE_WAITING);
-        return SourceError::Retry(reason, detail);
-    }
-    let (reason, detail) =
-        finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
-    SourceError::Fatal(reason, detail)
-}
-
-/// A table has lost a column that routing reads.
-pub(crate) fn unroutable(schema: &str, name: &str, error: &RouteError) -> SourceError {
-    let table = toml_text(&TableName { schema: schema.into(), name: name.into() }.to_string());
-    let fix = format!(
-        "rows that were written without the column stay without it: give them a destination with \
-         `{table} = <default>` in [sources.<source>.routing.by_table]; or change the routing"
-    );
-    let (reason, detail) = with_fix(reason::ROUTING_COLUMN_MISSING, &error.to_string(), &fix);
-    SourceError::BadMessage(reason, detail)
-}
-
-/// A session could not be opened, or has ended without a replication error.
-pub(crate) fn disconnected(cause: &PgConnError) -> SourceError {
-    match (cause, cause.server()) {
-        (PgConnError::Login { address, .. }, Some(error)) if !cause.is_final() => {
-            refused(of_passing_login(address, error))
-        }
-        (PgConnError::Login { error, .. }, _) => {
-            SourceError::Retry(reason::LOGIN_REFUSED, format!("{cause}; {}", error.advice()))
-        }
-        (PgConnError::Tls { .. }, _) => SourceError::Retry(reason::TLS_FAILED, cause.to_string()),
-        _ => SourceError::Retry(reason::UPSTREAM_UNREACHABLE, cause.to_string()),
-    }
-}
-
-/// The position in the context of an error that the server raised while it decoded a change.
-pub(crate) fn change_lsn(context: &str) -> Option<Lsn> {
-    let words = context.lines().last()?.split(|it: char| !it.is_ascii_hexdigit() && it != '/');
-    words.rev().find_map(|word| word.parse().ok())
-}
+use crate::status::reason;
 
 /// Narrows the advice to skip WAL down to one transaction: the one that ends at `end`, or else the
 /// one with the `change`. Earlier ones are delivered first, since the advice would skip them too.

@@ -25,7 +25,7 @@ mod tests;
 use std::sync::Arc;
 
 use self::encoder::RowEncoder;
-use self::errors::{StreamErrors, refused};
+use self::errors::StreamErrors;
 use self::logical::LogicalMessages;
 use self::names::NameCheck;
 use self::progress::Progress;
@@ -34,18 +34,19 @@ use self::replication::Replication;
 use self::sessions::{Query, Sessions};
 use self::slot::Slot;
 use self::snapshots::Snapshots;
-pub(crate) use self::status::SlotStatus;
-use super::columns::redact;
 use super::confirm::Confirm;
-use super::envelope::Debezium;
 use super::ids::RowIds;
-use super::relation::Domain;
-use super::setup::{Finding, Level, RowMoves, Session, Step, Watch, failover, of_notice};
+use super::setup::{RowMoves, Session, Step, Watch, failover, of_notice};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::ingest::postgres::columns::redact;
+use crate::ingest::postgres::envelope::Debezium;
+use crate::ingest::postgres::errors::refused;
+use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::relation::Domain;
 use crate::ingest::source::{
     BatchId, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop, Unsealed,
 };
@@ -60,9 +61,6 @@ use crate::status::advice::Names;
 use crate::status::reason;
 use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
-
-/// The `kind` of this source.
-pub(crate) const KIND: &str = "postgres_cdc";
 
 type Outcome = Result<(), SourceError>;
 type Answer = Result<Vec<Rows>, ServerError>;

@@ -1,9 +1,9 @@
 //! Applies the periodic query for the names of the captured tables and the publication's members.
 
-use super::errors::refused;
 use super::replication::Replication;
 use super::{Answer, Outcome};
 use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres_cdc::setup::Missed;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;

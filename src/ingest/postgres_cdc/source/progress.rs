@@ -3,8 +3,9 @@
 
 use std::collections::VecDeque;
 
+use crate::ingest::postgres::row::TxHead;
 use crate::ingest::postgres_cdc::confirm::{Confirm, ConfirmOptions};
-use crate::ingest::postgres_cdc::{Position, SetupDone, TxHead};
+use crate::ingest::postgres_cdc::{Position, SetupDone};
 use crate::ingest::source::BatchId;
 use crate::pg_wire::Lsn;
 use crate::sabotage::{self, Sabotage};

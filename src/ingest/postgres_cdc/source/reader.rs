@@ -13,11 +13,10 @@ use crate::config::CapturePlan;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_session::{READ_BYTES, ReadBuffer};
+use crate::ingest::postgres::envelope::Debezium;
+use crate::ingest::postgres::row::{Item, Op, Spill};
 use crate::ingest::postgres_cdc::backlog::Backlog;
-use crate::ingest::postgres_cdc::envelope::Debezium;
-use crate::ingest::postgres_cdc::{
-    Item, Op, Position, SetupDone, Spill, Stream, StreamError, StreamOptions,
-};
+use crate::ingest::postgres_cdc::{Position, SetupDone, Stream, StreamError, StreamOptions};
 use crate::ingest::source::{Input, Polled, SourceError};
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::Rows;

@@ -16,6 +16,7 @@ use super::snapshots::Snapshots;
 use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgCommand;
+use crate::ingest::postgres::errors::change_lsn;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::shapes::Shapes;
 use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
@@ -57,7 +58,7 @@ impl Replication {
     /// The server has refused START_REPLICATION, or has ended the stream with an error.
     pub fn stream_error(&mut self, error: &ServerError) -> SourceError {
         let failed = self.errors.of_server(&self.slot.entry.slot, error, self.progress.received());
-        let change = error.0.where_.as_deref().and_then(errors::change_lsn);
+        let change = error.0.where_.as_deref().and_then(change_lsn);
         let change = change.filter(|_| !self.slot.reads_lines());
         errors::skip_one(failed, self.reader.stream.behind_open(), change)
     }

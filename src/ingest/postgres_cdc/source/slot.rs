@@ -7,19 +7,18 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
-use super::errors::{self, refused};
 use super::progress::Progress;
 use crate::batch::{Custody, KnownTable};
 use crate::config::{CapturePlan, Decoder, TableName, Tables};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
+use crate::ingest::postgres::errors::{disconnected, refused};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::{GAP_PREFIX, Membership};
 use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::{Roster, Selection};
-use crate::ingest::postgres_cdc::setup::{
-    Finding, Gap, LOCK_TIMEOUT, Level, Names, Saved, failover, fixes,
-};
+use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
@@ -360,7 +359,7 @@ impl Slot {
     /// Why a session could not be opened, or has ended.
     pub fn disconnected(&self, cause: &PgConnError) -> SourceError {
         let standby = failover::of_connection(&self.plan.postgres, cause);
-        standby.filter(|_| self.is_failover).map_or_else(|| errors::disconnected(cause), refused)
+        standby.filter(|_| self.is_failover).map_or_else(|| disconnected(cause), refused)
     }
 
     /// Drops the batches that are not acked, so that they are read again.

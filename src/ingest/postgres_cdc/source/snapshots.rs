@@ -21,11 +21,12 @@ use crate::config::{CaptureOptions, CapturePlan, ColumnFilter, ColumnRules, Deco
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnId, PgEvent};
 use crate::ingest::pg_session;
+use crate::ingest::postgres::row::{Item, Row};
+use crate::ingest::postgres_cdc::SetupDone;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::snapshot::queue::Queue;
 use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
 use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
-use crate::ingest::postgres_cdc::{Item, Row, SetupDone};
 use crate::ingest::source::{BatchId, Input, Oversized, SourceError};
 use crate::pg_wire::{Lsn, money};
 use crate::statefile::snapshots::{self as saved, MAX_SNAPSHOTS};

@@ -1,44 +1,10 @@
 //! The figures that a capture publishes.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use super::replication::Replication;
-use crate::ingest::postgres_cdc::StreamCounters;
-use crate::ingest::postgres_cdc::setup::Watch;
 use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
-use crate::statefile::LsnGap;
-use crate::status::snapshots::SnapshotStatus;
+use crate::status::slot::SlotStatus;
 use crate::time::Millis;
-
-/// The figures of a slot. Fields mean the same as in
-/// [`CaptureSnapshot`](crate::shard::snapshot::CaptureSnapshot).
-#[derive(Clone, Debug)]
-pub(crate) struct SlotStatus {
-    pub slot: Arc<str>,
-    pub database: Arc<str>,
-    pub position: u64,
-    pub position_rows: u64,
-    pub durable_position: u64,
-    pub received: u64,
-    pub confirmed: u64,
-    pub upstream_end: u64,
-    pub lag_bytes: u64,
-    pub oldest_pending: Option<u64>,
-    pub wal: Option<Watch>,
-    /// The estimated time until the slot may be invalidated.
-    pub wal_headroom: Option<Duration>,
-    pub stream: StreamCounters,
-    pub without_payload: u64,
-    pub odd_values: u64,
-    pub gaps: Vec<LsnGap>,
-    /// Transactions delivered and gaps recorded since the first start.
-    pub transactions: u64,
-    pub gap_count: u64,
-    /// The snapshots of the captured tables, in the order in which they are read.
-    pub snapshots: Vec<SnapshotStatus>,
-}
 
 pub(super) fn of(inner: &Replication, now: Millis) -> SourceStatus {
     let Replication { sessions, slot, progress, reader, encoder, .. } = inner;

@@ -18,9 +18,10 @@ use bytes::Bytes;
 
 use super::*;
 use crate::config::{self, CapturePlan, SecretError, Secrets};
+use crate::ingest::postgres::row::Spill;
 use crate::ingest::postgres_cdc::setup::fixture::{self, Fake, rows};
 use crate::ingest::postgres_cdc::setup::{QueryRequest, Session as Which, watch_sql};
-use crate::ingest::postgres_cdc::{Spill, wire};
+use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::startup::ServerInfo;

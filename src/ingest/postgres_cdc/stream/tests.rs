@@ -6,9 +6,9 @@ mod pieces;
 
 use std::collections::HashMap;
 
-use super::super::row::Row;
 use super::*;
 use crate::config::TableName;
+use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::position::Unfinished;
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::pgoutput::Column;

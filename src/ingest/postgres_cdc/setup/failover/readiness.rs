@@ -2,8 +2,8 @@
 //! connection string.
 
 use super::{SINCE, STANDBY_SLOTS, StandbySlots, set, set_standby_slots};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::setup::facts::records;
-use crate::ingest::postgres_cdc::setup::finding::{Finding, Level};
 use crate::pg_wire::query::{Rows, quote_literal};
 
 /// Whether `primary_conninfo` names a database; NULL if the role may not read it. The server

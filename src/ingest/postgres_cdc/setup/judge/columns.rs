@@ -2,10 +2,10 @@
 
 use super::super::SetupOptions;
 use super::super::facts::{ColumnFact, Published, Server};
-use super::super::finding::{Finding, Level};
 use super::identity::capture_only;
 use super::{Identities, few};
 use crate::config::{Decoder, Operations};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::value::has_binary_codec;
 
 /// Tables that get a finding of their own for one routing column.

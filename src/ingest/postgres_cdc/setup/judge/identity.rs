@@ -8,9 +8,9 @@ use twox_hash::XxHash3_64;
 
 use super::super::SetupOptions;
 use super::super::facts::{ColumnFact, Publication, Published, Table};
-use super::super::finding::{Finding, Level};
 use super::{few, quoted};
 use crate::config::{Decoder, Operations, TableName};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::schemas::Survey;
 use crate::status::advice::{is_inert, sql_name};
 

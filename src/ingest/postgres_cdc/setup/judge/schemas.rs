@@ -1,10 +1,10 @@
 //! Findings about the schemas in `tables`.
 
 use super::super::facts::{ColumnFact, Server};
-use super::super::finding::{Finding, Level};
 use super::super::{SetupOptions, sql};
 use super::{Identities, few, names};
 use crate::config::{Decoder, TableName, Tables};
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::schemas::{Coverage, Schema, Survey, Surveyed};
 use crate::status::advice::{sql_name, toml_text};
 

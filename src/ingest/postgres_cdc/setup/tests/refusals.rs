@@ -243,7 +243,7 @@ fn codes() -> Vec<&'static str> {
         include_str!("../judge/identity.rs"),
         include_str!("../../membership.rs"),
         include_str!("../resume.rs"),
-        include_str!("../finding.rs"),
+        include_str!("../../../postgres/finding.rs"),
         include_str!("../facts.rs"),
         include_str!("../names.rs"),
         include_str!("../trouble.rs"),

@@ -9,11 +9,13 @@ use std::time::Instant;
 use super::outages::{Outages, Part, Place};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
-use crate::shard::snapshot::{
-    FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SlotStatus, SourceFinding,
-};
+use crate::shard::snapshot::{FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SourceFinding};
 use crate::status::advice::{Advisor, split_detail};
+use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
+
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::announce";
 
 /// Remembers what was logged last.
 #[derive(Debug)]
@@ -119,15 +121,19 @@ impl Announcer {
         match (condition.status, part) {
             (Status::Error, _) => {
                 tracing::error!(
+                    target: LOG_TARGET,
                     source, topic, partition, status, reason, detail, advice, "stopped"
                 );
             }
             (Status::Running, Part::Feed(id))
                 if self.have_run.insert(id) || (!was_out && reason.is_empty()) =>
             {
-                tracing::info!(source, topic, partition, "running");
+                tracing::info!(target: LOG_TARGET, source, topic, partition, "running");
             }
-            _ => tracing::debug!(source, topic, partition, status, reason, detail, "status"),
+            _ => tracing::debug!(
+                target: LOG_TARGET,
+                source, topic, partition, status, reason, detail, "status"
+            ),
         }
     }
 
@@ -137,6 +143,7 @@ impl Announcer {
         if known.is_some_and(|known| known < feed.epoch) {
             let cause = maps.get(&feed.id).and_then(|it| it.epoch_cause.as_deref());
             tracing::warn!(
+                target: LOG_TARGET,
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
                 epoch = feed.epoch, position_now = feed.position,
                 why = %cause.unwrap_or(&feed.last_error),
@@ -158,6 +165,7 @@ impl Announcer {
             let news = self.news(feed.id, *gap_count, fresh);
             for gap in gaps.iter().skip(gaps.len().saturating_sub(news)) {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     source = %feed.source, %slot, first = %Lsn(gap.first), last = %Lsn(gap.last),
                     bytes = gap.last.saturating_sub(gap.first), why = gap.why,
                     "gap: changes in this WAL range are not captured"
@@ -166,6 +174,7 @@ impl Announcer {
         }
         if self.epochs.insert(feed.id, feed.epoch).is_some_and(|known| known < feed.epoch) {
             tracing::warn!(
+                target: LOG_TARGET,
                 source = %feed.source, slot = slot.map(|slot| tracing::field::display(&slot.slot)),
                 epoch = feed.epoch, position_now = %feed.status.position, why = %feed.last_error,
                 "new epoch: the capture continued from another position"
@@ -178,6 +187,7 @@ impl Announcer {
         let news = self.news(feed.id, feed.counters.gaps, fresh);
         for gap in feed.gaps.iter().skip(feed.gaps.len().saturating_sub(news)) {
             tracing::warn!(
+                target: LOG_TARGET,
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
                 first = gap.first, last = gap.last, missing = gap.len(),
                 "gap: retention removed messages before they were copied"

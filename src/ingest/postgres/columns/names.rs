@@ -1,7 +1,7 @@
 //! Checks the names in the rules against the tables of a source, for captures and for polling.
 
 use crate::config::{ColumnFilter, ColumnList, ColumnRules, TableName};
-use crate::ingest::postgres_cdc::setup::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level};
 
 const CORRECT: &str = "correct the name in [sources.<source>]; write it as the database has it, \
                        also with snake_case_columns";

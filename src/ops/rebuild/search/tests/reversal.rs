@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::batch::{Gap, TopicName};
-use crate::shard::rebuild::agreement::{Evidence, agreed};
-use crate::shard::rebuild::entry::Identity;
-use crate::shard::rebuild::reverse::reversed;
+use crate::ops::rebuild::search::agreement::{Evidence, agreed};
+use crate::ops::rebuild::search::entry::Identity;
+use crate::ops::rebuild::search::reverse::reversed;
 use crate::statefile::FeedState;
 
 fn saved(map: &OffsetMap, position: u64) -> FeedState {

@@ -8,10 +8,10 @@ use std::cell::Cell;
 
 use hashbrown::HashMap;
 
-use super::StreamError;
-use super::lineage::{Claim, Claims};
-use super::test_decoding::{FactColumn, TableFact, table_key};
 use crate::config::{TableName, Tables};
+use crate::ingest::postgres_cdc::StreamError;
+use crate::ingest::postgres_cdc::lineage::{Claim, Claims};
+use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact, table_key};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::oid::{like_array_of, of_type_name};
 use crate::pg_wire::pgoutput::RelationBody;
@@ -117,7 +117,7 @@ pub struct Relations {
     recent: Cell<usize>,
     next_version: u32,
     /// The table of the latest Relation message, until it is taken.
-    pub(super) described: Option<u32>,
+    pub(crate) described: Option<u32>,
 }
 
 impl Relations {
@@ -148,12 +148,12 @@ impl Relations {
         self.learn_domains(&[]);
     }
 
-    pub(super) fn learn_domains(&mut self, domains: &[Domain]) {
+    pub(crate) fn learn_domains(&mut self, domains: &[Domain]) {
         self.bases = domains.iter().map(|it| (it.oid, it.base)).collect();
         self.domains = domains.iter().map(|it| (it.name.clone(), it.oid)).collect();
     }
 
-    pub(super) fn domain_named(&self, name: &str) -> Option<u32> {
+    pub(crate) fn domain_named(&self, name: &str) -> Option<u32> {
         self.domains.get(name).copied()
     }
 

@@ -6,21 +6,24 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::announce::Announcer;
-use super::iggy_connectors;
 use super::last_seen::Recorder;
 use super::notify::Notifier;
 use super::outcome_log::OutcomeLog;
 use crate::admin::Board;
 use crate::admin::requests::RequestCounts;
 use crate::config::iggy_connectors::unmarked;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, RefusedSource};
 use crate::control::reload::{Load, ReloadObserver};
 use crate::shard::driver::clock::wall;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
+use crate::status::{Condition, reason};
 
-pub(super) struct Observer {
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::observer";
+
+pub(crate) struct Observer {
     /// The value of `--config`.
     file: PathBuf,
     board: Board,
@@ -44,7 +47,7 @@ impl Observer {
             outcomes: OutcomeLog::default(),
             notifier: Notifier::from_environment(),
             recorder: Recorder::new(&config.daemon.state_dir),
-            refused: iggy_connectors::refusal_findings(config, started_at),
+            refused: refusal_findings(config, started_at),
             draining,
         }
     }
@@ -83,7 +86,7 @@ impl ReloadObserver for Observer {
         let requests = info.requests.clone();
         self.board.reconfigure(info);
         self.announcer.reconfigure(now, Advisor::new(config), shards);
-        self.refused = iggy_connectors::refusal_findings(config, now);
+        self.refused = refusal_findings(config, now);
         warn(&config.warnings);
         requests
     }
@@ -91,10 +94,14 @@ impl ReloadObserver for Observer {
     fn handle_end(&mut self, report: ReloadReport) {
         let ReloadReport { added, removed, restarted, failed, timed_out, .. } = &report;
         match &report.error {
-            Some(error) => tracing::error!(error, "reload refused; nothing was changed"),
+            Some(error) => tracing::error!(
+                target: LOG_TARGET,
+                error, "reload refused; nothing was changed"
+            ),
             None => {
                 let (unchanged, failed) = (report.unchanged.len(), failed.keys());
                 tracing::info!(
+                    target: LOG_TARGET,
                     ?added,
                     ?removed,
                     ?restarted,
@@ -126,6 +133,18 @@ fn load(file: &Path) -> Result<Config, String> {
 fn warn(warnings: &[ConfigError]) {
     for warning in warnings {
         let ConfigError { file, key, advice, seen, .. } = warning;
-        tracing::warn!(file, key, advice, "{seen}");
+        tracing::warn!(target: LOG_TARGET, file, key, advice, "{seen}");
     }
+}
+
+/// What status shows of the refused sources, from `since` on.
+fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
+    let finding = |RefusedSource { key, errors, .. }: &RefusedSource| {
+        let lines = errors.iter().map(|error| error.to_string().replace("\n  ", "; "));
+        let detail = lines.collect::<Vec<_>>().join(" | ").replace("to do:    ", "fix: ");
+        let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;
+        let condition = Condition { status, reason: code, detail, advice, since };
+        SourceFinding { source: key.clone(), topic: None, condition }
+    };
+    config.refused.iter().map(finding).collect()
 }

@@ -14,7 +14,7 @@ use std::io::Write;
 use self::value::Types;
 use super::open;
 use crate::config::CapturePlan;
-use crate::ingest::postgres_cdc::row::{Op, Row, TxHead};
+use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Column, Message, Tuple};
 use crate::pg_wire::replication::{self, Replication};

@@ -27,12 +27,15 @@ use crate::statefile::store::MODE;
 use crate::status::Status;
 use crate::time::{Now, Timestamp, UnixMicros};
 
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::last_seen";
+
 /// The least time between two writes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct LastSeen {
+pub(crate) struct LastSeen {
     /// The key of the upstream cluster.
     from: String,
     /// `ends` count everything that upstream held at this time.
@@ -145,7 +148,7 @@ impl LastSeen {
 }
 
 /// Keeps the files of a daemon's mirrors up to date, without blocking its control thread.
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     dir: PathBuf,
     /// What each mirror has seen, and what its file has.
     mirrors: BTreeMap<SourceKey, (LastSeen, LastSeen)>,
@@ -205,6 +208,7 @@ fn write_all(files: Vec<(PathBuf, LastSeen)>) {
     for (file, seen) in files {
         if let Err(error) = seen.write(&file) {
             tracing::debug!(
+                target: LOG_TARGET,
                 file = %file.display(), %error,
                 "the last seen upstream end offsets were not saved"
             );

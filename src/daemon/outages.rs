@@ -8,6 +8,9 @@ use crate::batch::{FeedId, SourceKey};
 use crate::status::advice::split_detail;
 use crate::status::{Condition, Status, reason};
 
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::outages";
+
 /// Reasons that concern a whole cluster or disk. Any other one is an outage of its own topic.
 const SHARED: [&str; 10] = [
     reason::UPSTREAM_UNREACHABLE.code,
@@ -73,7 +76,10 @@ impl Outages {
         };
         let joined = || self.open.iter().find(|(_, it)| is_same(it)).map(|(number, _)| *number);
         let number = self.of_part.get(&part).copied().or_else(joined).unwrap_or_else(|| {
-            tracing::warn!(source, topic, partition, status, reason, detail, advice, "degraded");
+            tracing::warn!(
+                target: LOG_TARGET,
+                source, topic, partition, status, reason, detail, advice, "degraded"
+            );
             self.last_number += 1;
             self.last_number
         });
@@ -88,7 +94,10 @@ impl Outages {
         });
         if !outage.reasons.contains(reason) {
             outage.reasons.push(reason);
-            tracing::info!(source, topic, partition, reason, detail, advice, "still degraded");
+            tracing::info!(
+                target: LOG_TARGET,
+                source, topic, partition, reason, detail, advice, "still degraded"
+            );
         }
         outage.affected.insert(part.clone());
         outage.remaining += usize::from(self.of_part.insert(part, number).is_none());
@@ -127,6 +136,9 @@ impl Outage {
             (false, true) => "the destination is reachable again",
             (false, false) => "running again",
         };
-        tracing::info!(source, topic, reason, feeds, after, "recovered: {what}");
+        tracing::info!(
+            target: LOG_TARGET,
+            source, topic, reason, feeds, after, "recovered: {what}"
+        );
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::config::ColumnRules;
 use crate::ingest::pg_io::PgEvent;
+use crate::ingest::postgres::errors::change_lsn;
 use crate::ingest::postgres_cdc::StreamError;
-use crate::ingest::postgres_cdc::source::errors::change_lsn;
 use crate::ingest::postgres_poll::sql::REWRITTEN;
 use crate::pg_wire::ServerError;
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::batch::{DeltaPiece, Gap, Repeat, TopicName};
-use crate::shard::rebuild::entry::{Accepted, Identity, accepted, found, missing};
+use crate::ops::rebuild::search::entry::{Accepted, Identity, accepted, found, missing};
 use crate::statefile::{FeedState, LastMessage, MAX_GAPS};
 
 fn identity() -> Identity {

@@ -4,8 +4,8 @@ use serde::de::IgnoredAny;
 
 use super::{Envelope, EnvelopeError, NoPayload, Rendered};
 use crate::config::PayloadFormat;
-use crate::ingest::postgres_cdc::relation::RelationColumn;
-use crate::ingest::postgres_cdc::row::Row;
+use crate::ingest::postgres::relation::RelationColumn;
+use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::value::json_least;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::config::{PayloadFormat, Tables};
-use crate::ingest::postgres_cdc::relation::{ColumnDraft, Relations};
-use crate::ingest::postgres_cdc::row::{Op, TxHead};
+use crate::ingest::postgres::relation::{ColumnDraft, Relations};
+use crate::ingest::postgres::row::{Op, TxHead};
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::TupleBuilder;
 

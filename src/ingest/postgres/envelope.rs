@@ -22,7 +22,7 @@ mod tests;
 
 use std::borrow::Cow;
 
-pub(super) use self::column::put_bytea;
+pub(crate) use self::column::put_bytea;
 pub(crate) use self::debezium::Debezium;
 pub(crate) use self::iggy::IggyRows;
 use super::relation::RelationColumn;

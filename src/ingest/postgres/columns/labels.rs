@@ -18,7 +18,8 @@ use crate::fanout::stamp::Position;
 use crate::fanout::writer::Message;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
-use crate::ingest::postgres_cdc::{Op, Relation, Row};
+use crate::ingest::postgres::relation::Relation;
+use crate::ingest::postgres::row::{Op, Row};
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 
@@ -75,7 +76,7 @@ impl Labels {
 
     /// Only a new row takes the id of its column. Its later changes would count as repeats,
     /// including an UPDATE of the key that is sent as an INSERT.
-    pub(super) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
+    pub(crate) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
         let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert && row.old.is_none())?;
         if let Column::Text(text) = row.column(index)? {
             return Some(id_of(type_oid, text));
@@ -89,7 +90,7 @@ impl Labels {
         None
     }
 
-    pub(super) fn write_headers(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
+    pub(crate) fn write_headers(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         for header in self.headers.iter().filter(|_| row.op != Op::Truncate) {
             let why = match row.column(header.index) {
                 Some(Column::Null) => continue,
@@ -120,7 +121,7 @@ impl Labels {
 }
 
 /// The id for the server's text of a value. Never 0.
-pub(super) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
+pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
     let number = match type_oid {
         oid::INT2 | oid::INT4 | oid::INT8 => {
             str::from_utf8(text).ok().and_then(|it| it.parse().ok()).map(i128::cast_unsigned)

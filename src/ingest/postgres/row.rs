@@ -1,8 +1,8 @@
 //! The items that a stream produces. Rows borrow from the received bytes.
 
-use super::position::{Position, Unfinished};
 use super::relation::Relation;
 use crate::fanout::route::Columns;
+use crate::ingest::postgres_cdc::position::{Position, Unfinished};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple};
 
@@ -86,7 +86,7 @@ pub struct Row<'s, 'a> {
 impl<'a> Row<'_, 'a> {
     /// A snapshot has read the row. Its transaction is the chunk's watermark and time.
     pub(crate) fn is_of_snapshot(&self) -> bool {
-        self.ordinal & super::snapshot::ORDINAL_FLAG != 0
+        self.ordinal & crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG != 0
     }
 
     /// A column's value for routing and payloads. It comes from the new row, or from the old row
@@ -147,7 +147,7 @@ pub enum Item<'s, 'a> {
         /// When it was committed, µs since the Unix epoch.
         commit_time_us: i64,
     },
-    /// See [`super::confirm::Confirm::keepalive`].
+    /// See [`crate::ingest::postgres_cdc::confirm::Confirm::keepalive`].
     Keepalive {
         /// How far the server has read.
         wal_end: Lsn,
@@ -173,7 +173,8 @@ pub enum Spill {
         /// The bytes to write.
         bytes: Vec<u8>,
     },
-    /// Read `length` bytes at `offset` and hand them to [`super::Stream::spilled`].
+    /// Read `length` bytes at `offset` and hand them to
+    /// [`crate::ingest::postgres_cdc::Stream::spilled`].
     Read {
         /// The transaction.
         xid: u32,

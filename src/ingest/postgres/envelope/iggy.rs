@@ -6,8 +6,8 @@
 use serde_json::Value;
 
 use super::{Envelope, open};
-use crate::ingest::postgres_cdc::relation::RelationColumn;
-use crate::ingest::postgres_cdc::row::Row;
+use crate::ingest::postgres::relation::RelationColumn;
+use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::{Column, Tuple};
 use crate::pg_wire::value::{json_from_text, json_string};

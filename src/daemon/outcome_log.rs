@@ -9,6 +9,9 @@ use crate::shard::snapshot::ShardStatus;
 use crate::status::outcomes::{Entry, Outcome};
 use crate::time::Millis;
 
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::outcome_log";
+
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The count and the time of the last line, for each entry of each source.
@@ -41,8 +44,14 @@ fn write(source: &str, entry: &Entry, new: u64) {
     let (outcome, reason, total) = (entry.outcome.as_str(), entry.reason, entry.count);
     let last_cause = entry.last_cause.as_str();
     if entry.outcome == Outcome::Unmatched {
-        tracing::info!(source, new, total, last_cause, "messages {outcome} ({reason})");
+        tracing::info!(
+            target: LOG_TARGET,
+            source, new, total, last_cause, "messages {outcome} ({reason})"
+        );
     } else {
-        tracing::warn!(source, new, total, last_cause, "messages {outcome} ({reason})");
+        tracing::warn!(
+            target: LOG_TARGET,
+            source, new, total, last_cause, "messages {outcome} ({reason})"
+        );
     }
 }

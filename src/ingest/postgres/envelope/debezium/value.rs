@@ -12,8 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Deserializer, Value};
 
 use super::time;
-use crate::ingest::postgres_cdc::Envelope;
-use crate::ingest::postgres_cdc::relation::{MAX_RELATIONS, RelationColumn};
+use crate::ingest::postgres::envelope::Envelope;
+use crate::ingest::postgres::relation::{MAX_RELATIONS, RelationColumn};
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::value::{Form, ValueOptions, json_from_text, json_opaque, json_string};

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use crate::config::TableName;
 use crate::pg_wire::ServerError;
-use crate::status::advice::{TO_DO, with_fix};
+use crate::status::advice::{TO_DO, sql_name, with_fix};
 use crate::status::reason::Reason;
 
 /// The severity of a finding.
@@ -93,7 +94,7 @@ impl Finding {
 
     /// Adjusts the finding for a standby, where a problem may clear through the primary's WAL or a
     /// promotion. Only an invalidated slot is permanent.
-    pub(super) fn of_standby(mut self) -> Finding {
+    pub(crate) fn of_standby(mut self) -> Finding {
         if self.level == Level::Refusal && self.code != "slot_lost" {
             self.level = Level::Wait;
             self.found.push_str(" (the server is a standby)");
@@ -147,10 +148,15 @@ impl Finding {
 
 /// Whether the server refused because it is a standby. Set-up checks that earlier, but behind a
 /// proxy the two sessions may reach different servers.
-pub(super) fn is_in_recovery(error: &ServerError) -> bool {
+pub(crate) fn is_in_recovery(error: &ServerError) -> bool {
     match error.code.as_str() {
         "0A000" if error.routine.as_deref() == Some("CheckLogicalDecodingRequirements") => true,
         "0A000" | "55000" => error.message.contains("recovery"),
         _ => false,
     }
+}
+
+/// A table as a statement in advice names it.
+pub fn quoted(table: &TableName) -> String {
+    format!("{}.{}", sql_name(&table.schema), sql_name(&table.name))
 }

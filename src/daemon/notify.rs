@@ -17,11 +17,14 @@ use crate::admin::board::Overview;
 use crate::status::Status;
 use crate::time::{Millis, Now};
 
+/// The module that log lines name. Operators select it in `log_level`, so it must not change.
+const LOG_TARGET: &str = "tidegate::cli::notify";
+
 /// Pings within one watchdog timeout. The margin covers the time between two publications.
 const PINGS_PER_TIMEOUT: u32 = 4;
 
 /// The connection to the service manager. A message that cannot be sent is tried again later.
-pub(super) struct Notifier {
+pub(crate) struct Notifier {
     /// Does not block. `sd_notify::notify` would, for as long as the manager does not read.
     socket: UnixDatagram,
     manager: SocketAddr,
@@ -32,7 +35,7 @@ pub(super) struct Notifier {
 }
 
 /// The state of the process, as the manager should know it.
-pub(super) struct Health {
+pub(crate) struct Health {
     /// The line in `systemctl status`.
     pub status: String,
     pub is_ready: bool,
@@ -115,7 +118,10 @@ impl Notifier {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "the service manager at NOTIFY_SOCKET cannot be notified");
+    tracing::warn!(
+        target: LOG_TARGET,
+        %error, "the service manager at NOTIFY_SOCKET cannot be notified"
+    );
 }
 
 /// The line in `systemctl status`: `sources: 2 Running, 1 Degraded (orders: upstream_unreachable)`.

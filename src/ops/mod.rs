@@ -1,0 +1,3 @@
+//! The operations that an operator starts from the command line.
+
+pub(crate) mod rebuild;

@@ -1,0 +1,69 @@
+//! The figures that a Postgres capture publishes about its replication slot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::snapshots::SnapshotStatus;
+use crate::pg_wire::Lsn;
+use crate::statefile::LsnGap;
+
+/// The figures of a slot. Fields mean the same as in the public `CaptureSnapshot`.
+#[derive(Clone, Debug)]
+pub(crate) struct SlotStatus {
+    pub slot: Arc<str>,
+    pub database: Arc<str>,
+    pub position: u64,
+    pub position_rows: u64,
+    pub durable_position: u64,
+    pub received: u64,
+    pub confirmed: u64,
+    pub upstream_end: u64,
+    pub lag_bytes: u64,
+    pub oldest_pending: Option<u64>,
+    pub wal: Option<Watch>,
+    /// The estimated time until the slot may be invalidated.
+    pub wal_headroom: Option<Duration>,
+    pub stream: StreamCounters,
+    pub without_payload: u64,
+    pub odd_values: u64,
+    pub gaps: Vec<LsnGap>,
+    /// Transactions delivered and gaps recorded since the first start.
+    pub transactions: u64,
+    pub gap_count: u64,
+    /// The snapshots of the captured tables, in the order in which they are read.
+    pub snapshots: Vec<SnapshotStatus>,
+}
+
+/// The slot's WAL retention, as the server reports it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Watch {
+    /// End of the server's log.
+    pub wal_end: Lsn,
+    /// Bytes of log that cannot be removed because of the slot.
+    pub retained: u64,
+    /// Bytes that were not confirmed yet.
+    pub unconfirmed: u64,
+    /// `reserved`, `extended`, `unreserved`, `lost`.
+    pub wal_status: String,
+    /// The bytes of WAL that can be written before the slot may be lost; `None` without a limit.
+    pub safe_wal_size: Option<i64>,
+    /// Why the slot was invalidated.
+    pub invalid: Option<String>,
+    /// The server's oldest open transaction. WAL is retained from its start, whatever is confirmed.
+    pub oldest: Option<String>,
+}
+
+/// Counts of transactions, and of input that produced no item.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamCounters {
+    /// Transactions that came to their end, repeats not counted.
+    pub transactions: u64,
+    /// Transactions that were already delivered.
+    pub repeated_transactions: u64,
+    /// Already delivered rows of the transaction in which the last run ended.
+    pub repeated_rows: u64,
+    /// Rows of tables and operations that are not captured.
+    pub filtered_rows: u64,
+    /// Logical messages whose prefix is not listed.
+    pub logical_messages: u64,
+}
