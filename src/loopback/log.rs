@@ -371,6 +371,20 @@ impl Log {
         dropped
     }
 
+    /// Serves `DeleteSegments`, which drops up to `count` sealed segments, oldest first.
+    ///
+    /// The server turns the count into the last offset to delete, and takes offset 0 to mean that
+    /// there is nothing to delete. A segment that ends at offset 0 is therefore deleted only
+    /// together with a later one, or by retention.
+    pub(super) fn delete_segments_on_request(&mut self, count: u32) {
+        let segments = self.segments.iter().take(count.min(self.segments() - 1) as usize);
+        let records: usize = segments.map(|segment| segment.records).sum();
+        let last = records.checked_sub(1).map(|index| &self.records[index]);
+        if last.is_some_and(|record| record.next() > 1) {
+            self.drop_segments(count);
+        }
+    }
+
     /// Drops every record that lies wholly below `offset`, wherever segments end.
     pub fn retain_from(&mut self, offset: u64) {
         while self.records.front().is_some_and(|record| record.next() <= offset) {

@@ -244,7 +244,7 @@ impl Core {
     fn delete_segments(&mut self, request: &DeleteSegmentsRequest) -> Outcome {
         let topic = self.named_topic(&request.stream_id, &request.topic_id)?;
         let partition = topic.partition_mut(request.partition_id).ok_or(PARTITION_NOT_FOUND)?;
-        partition.log.drop_segments(request.segments_count);
+        partition.log.delete_segments_on_request(request.segments_count);
         Ok(result(0))
     }
 

@@ -63,6 +63,7 @@ pub trait Cluster: Send + Sync {
     }
 
     /// Deletes the sealed segments, as retention does, and waits until `left` messages remain.
+    /// A server ignores this for a lone segment that ends at offset 0; see [`Cluster::expire`].
     fn trim(&self, topic: &TopicName, partition_id: u32, left: u64) {
         let (stream_id, topic_id) = (named(&topic.stream), named(&topic.topic));
         let body = DeleteSegmentsRequest { stream_id, topic_id, partition_id, segments_count: 100 };
@@ -71,6 +72,19 @@ pub trait Cluster: Send + Sync {
             let delete = || operate(connect(&self.address()), DELETE_SEGMENTS, &body);
             insist(|_| false, delete).expect("a partition");
             when(self.topic(topic)?.partition(partition_id)?.messages_count == left)
+        });
+    }
+
+    /// Waits until the topic's `message_expiry`, of at most a minute, has emptied a partition whose
+    /// segments are all sealed. The built-in broker has no cleaner, so it is told to drop them.
+    fn expire(&self, topic: &TopicName, partition: u32) {
+        if let Some(control) = self.control() {
+            let dropped = control.delete_segments(&topic.stream, &topic.topic, partition, u32::MAX);
+            dropped.expect("a partition");
+        }
+        // By default, the cleaner of a real server runs once a minute.
+        eventually(Duration::from_secs(180), "the expiry of the messages", || {
+            when(self.topic(topic)?.partition(partition)?.messages_count == 0)
         });
     }
 

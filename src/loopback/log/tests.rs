@@ -127,6 +127,20 @@ fn a_full_segment_is_sealed_at_once_so_retention_can_empty_the_log() {
 }
 
 #[test]
+fn a_request_deletes_a_segment_that_ends_at_offset_0_only_with_a_later_one() {
+    let mut log = Log::default();
+    // Each append fills a segment of one byte.
+    log.append(batch(1, 1), 3, 1000, 1);
+    log.delete_segments_on_request(9);
+    assert_eq!(log.messages(), 1);
+    log.append(batch(2, 1), 3, 1001, 1);
+    log.delete_segments_on_request(1);
+    assert_eq!(log.messages(), 2);
+    log.delete_segments_on_request(2);
+    assert_eq!((log.messages(), log.next()), (0, 2));
+}
+
+#[test]
 fn retention_by_offset_keeps_the_record_it_lies_in() {
     let mut log = log(&[3, 1, 6, 2]);
     log.retain_from(5);

@@ -137,7 +137,7 @@ fn an_idle_feed_stops_when_its_only_message_is_gone_until_the_operator_decides()
         pair.up.append(&rig.topic, 0, &[Message { payload, ..rig.workload.message(0, 0, THEN) }]);
         let mut daemon = rig.start();
         eventually(limit(), "the ack", || when(daemon.feed(&rig.topic, 0)?["position"] == 1));
-        pair.down.trim(&rig.topic, 0, 0);
+        pair.down.expire(&rig.topic, 0);
         rig.reason(&mut daemon, 0, "destination_lost");
         daemon.stop();
         let repeated = u64::from(remedy == "refill");
