@@ -1,7 +1,8 @@
 //! Many sources and a broker that spends time on each password, with the real binary.
 
+use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidegate::batch::TopicName;
 use tidegate::loopback::{Control, Server, ServerOptions, ServerVersion};
@@ -70,17 +71,19 @@ fn every_source_logs_in_once_and_another_client_is_served_meanwhile() {
     let rig = Rig::new(ServerVersion::V0_9, Duration::from_millis(40));
     let (other, topic) =
         (over_the_wire(&rig.broker.address().to_string()), TopicName::new("s", "t0"));
-    let ask = || {
-        let began = Instant::now();
-        assert!(other.topic(&topic).is_some());
-        assert!(began.elapsed() < Duration::from_secs(1), "waited for {:?}", began.elapsed());
-    };
     // The queue lasts for 2 s, which is longer than the timeout.
     let daemon = rig.start(&format!("address = '$broker'\nconnect_timeout = '1s'\n{PASSWORD}"));
     rig.wait_for_all(|| assert_reachable(&daemon));
     assert_eq!(rig.broker.requests(LOGIN), SOURCES as u64);
     rig.broker.disconnect_all();
-    rig.wait_for_all(ask);
+    // If all sources logged in at once, the other client would wait behind all of their hashes.
+    // Its answers would then come before the first login or after the last, but not in between.
+    let mut logins_at_answers = BTreeSet::new();
+    rig.wait_for_all(|| {
+        assert!(other.topic(&topic).is_some());
+        logins_at_answers.insert(rig.broker.requests(LOGIN));
+    });
+    assert!(logins_at_answers.len() >= 8, "answered after so many logins: {logins_at_answers:?}");
 }
 
 #[test]

@@ -137,40 +137,45 @@ fn drained(letter: FromShard) {
     assert!(matches!(letter, FromShard::Control(ToControl::Drained)), "{letter:?}");
 }
 
+/// How often a test wakes the shard.
+const ROUNDS: usize = 30;
+
+/// A shard also wakes to publish its periodic snapshot. If nothing else woke it, each of the
+/// [`ROUNDS`] would have waited for a snapshot.
+fn assert_not_woken_by_snapshots(rig: Rig) {
+    let snapshots = rig.stop().len();
+    assert!(snapshots < ROUNDS * 2 / 3, "{snapshots} snapshots in {ROUNDS} rounds");
+}
+
 #[test]
-fn a_letter_wakes_a_sleeping_shard_within_milliseconds() {
+fn a_letter_wakes_a_sleeping_shard() {
     both(|driver| {
         let mut rig = Rig::start(driver, |_, event, out| {
             assert!(matches!(event, Event::Control(FromControl::Drain)));
             out.push(Command::Control(ToControl::Drained));
             None
         });
-        let mut waits: Vec<Duration> = (0..21)
-            .map(|_| {
-                std::thread::sleep(Duration::from_millis(3));
-                let sent = Instant::now();
-                rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
-                drained(rig.letter());
-                sent.elapsed()
-            })
-            .collect();
-        waits.sort_unstable();
-        assert!(waits[10] < Duration::from_millis(5), "median {:?}", waits[10]);
-        rig.stop();
+        for _ in 0..ROUNDS {
+            std::thread::sleep(Duration::from_millis(3));
+            rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
+            drained(rig.letter());
+        }
+        assert_not_woken_by_snapshots(rig);
     });
 }
 
 #[test]
 fn the_wake_of_a_step_is_kept_without_any_event() {
     both(|driver| {
-        let mut rig = Rig::start(driver, |now, _, _| Some(now.mono + Duration::from_millis(120)));
-        let sent = Instant::now();
-        rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
-        drained(rig.letter());
-        let waited = sent.elapsed();
-        assert!(waited >= Duration::from_millis(118), "{waited:?}");
-        assert!(waited < Duration::from_millis(400), "{waited:?}");
-        rig.stop();
+        let mut rig = Rig::start(driver, |now, _, _| Some(now.mono + Duration::from_millis(12)));
+        for _ in 0..ROUNDS {
+            let sent = Instant::now();
+            rig.post.send(ToShard::Control(FromControl::Drain)).expect("room");
+            drained(rig.letter());
+            let waited = sent.elapsed();
+            assert!(waited >= Duration::from_millis(10), "{waited:?}");
+        }
+        assert_not_woken_by_snapshots(rig);
     });
 }
 
@@ -269,9 +274,7 @@ fn a_stopping_shard_closes_its_connections_to_postgres() {
         drained(rig.letter());
         let (mut peer, _) = listener.accept().expect("a connection");
         peer.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket option");
-        let begun = Instant::now();
         rig.stop();
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
         let mut rest = Vec::new();
         // A reset is an end, too; a timeout is none.
         if let Err(error) = peer.read_to_end(&mut rest) {

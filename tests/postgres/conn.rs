@@ -181,15 +181,17 @@ fn a_server_that_says_nothing_is_given_up_in_time() {
 }
 
 #[test]
-fn closing_while_the_login_goes_on_is_prompt() {
+fn a_close_during_the_login_does_not_wait_for_the_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
     on_both(async || {
-        let client = Client::open(plan_to("127.0.0.1", port), false);
+        // The server never answers, so only the close can end the login within the test.
+        let hour = Duration::from_secs(3600);
+        let plan = with(plan_to("127.0.0.1", port), |plan| plan.connect_timeout = hour);
+        let client = Client::open(plan, false);
         monoio::time::sleep(Duration::from_millis(50)).await;
-        let begun = Instant::now();
-        client.close().await;
-        assert!(begun.elapsed() < Duration::from_secs(1));
+        client.conn.close();
+        assert_eq!(client.down().await, PgConnError::Closed);
     });
 }
 

@@ -89,12 +89,7 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
             Err(TryLockError::WouldBlock) => {}
         }
         let written = written_holder(&mut file);
-        // Prefer the kernel's lock table, because the process id in the file may have been reused.
-        let lives = match holder(dir) {
-            Some(pid) => is_alive(pid),
-            None => written.is_some_and(|pid| pid != std::process::id() && is_alive(pid)),
-        };
-        if started.elapsed() >= if lives { GRACE } else { WAIT } {
+        if started.elapsed() >= wait_limit(dir, written) {
             let holder = written.map_or_else(|| "?".into(), |pid| pid.to_string());
             return Err(LockError::Held { dir: named(), holder });
         }
@@ -106,6 +101,16 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
         .and_then(|()| file.rewind())
         .and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(DirLock { _file: file })
+}
+
+/// How long to wait for a lock that is taken. `written` is the process id in the lock file.
+fn wait_limit(dir: &Path, written: Option<u32>) -> Duration {
+    // Prefer the kernel's lock table, because the process id in the file may have been reused.
+    let lives = match holder(dir) {
+        Some(pid) => is_alive(pid),
+        None => written.is_some_and(|pid| pid != std::process::id() && is_alive(pid)),
+    };
+    if lives { GRACE } else { WAIT }
 }
 
 /// The process that holds the lock; `None` also if the kernel does not report it. The lock is not
@@ -161,10 +166,9 @@ mod tests {
     fn a_second_daemon_is_told_who_holds_the_directory() {
         let tmp = tempfile::tempdir().unwrap();
         let held = lock(tmp.path()).unwrap();
-        let started = Instant::now();
         let error = lock(tmp.path()).unwrap_err().to_string();
-        assert!(started.elapsed() < WAIT, "nothing to wait for");
         let pid = std::process::id();
+        assert_eq!(wait_limit(tmp.path(), Some(pid)), GRACE, "the holder is alive");
         assert!(error.contains(&format!("is in use by process {pid}:")), "{error}");
         drop(held);
         lock(tmp.path()).unwrap();
