@@ -63,6 +63,9 @@ mod status;
 #[cfg(test)]
 #[path = "../tests/sim/mod.rs"]
 mod sim;
+#[cfg(test)]
+#[path = "../tests/support/skip.rs"]
+mod skip;
 pub mod statefile;
 pub mod time;
 mod workers;

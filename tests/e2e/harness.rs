@@ -142,13 +142,17 @@ fn a_fault_on_a_built_in_broker_reaches_a_client() {
 }
 
 #[test]
-fn a_test_that_passes_is_heard_when_it_skips_something() {
+fn a_skip_prints_a_notice_and_fails_in_ci_unless_it_is_listed() {
     const INNER: &str = "TIDEGATE_TEST_SKIPS";
     if std::env::var_os(INNER).is_some() {
         return crate::support::skipped("this", "that");
     }
     let mut inner = std::process::Command::new(std::env::current_exe().expect("a program"));
-    inner.arg("is_heard_when_it_skips").env(INNER, "1").env_remove("RUST_TEST_NOCAPTURE");
-    let said = inner.output().expect("it runs").stderr;
-    assert_eq!(String::from_utf8_lossy(&said), "skipped: this: that\n");
+    inner.arg("a_skip_prints_a_notice").env(INNER, "1").env_remove("RUST_TEST_NOCAPTURE");
+    let by_hand = inner.env_remove("CI").output().expect("it runs");
+    assert!(by_hand.status.success());
+    assert_eq!(String::from_utf8_lossy(&by_hand.stderr), "skipped: this: that\n");
+    let in_ci = inner.env("CI", "true").output().expect("it runs");
+    assert!(!in_ci.status.success());
+    assert!(String::from_utf8_lossy(&in_ci.stdout).contains("this skip is a failure: this: that"));
 }

@@ -13,7 +13,7 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 use crate::support::schema::violations;
 use crate::support::stage::{Got, got_in, limit};
 use crate::support::{
-    ADMIN_TOKEN, Daemon, Home, Loopbacks, Pair, Port, Versions, eventually, throughout,
+    ADMIN_TOKEN, Daemon, Home, Loopbacks, Pair, Port, Versions, eventually, skipped, throughout,
     unique_topic, when,
 };
 
@@ -96,7 +96,7 @@ fn json(daemon: &Daemon, path: &str) -> Value {
 #[test]
 fn slow_acks_enlarge_the_sends_unless_max_batch_bytes_is_set() {
     const LOAD: &str = "interval = \"0s\"\npayload_size = 100000\nmax_count = 200\n";
-    let sends = |keys: &str| {
+    fn count_sends(keys: &str) -> Option<u64> {
         let Loopbacks { pair, down, .. } = Loopbacks::start("slow acks")?;
         down.fault(Fault::Slow(Duration::from_millis(400)), Scope::sends(), Times::UntilCleared);
         let rig = Rig { home: Home::new(), pair, topic: unique_topic("random") };
@@ -105,9 +105,11 @@ fn slow_acks_enlarge_the_sends_unless_max_batch_bytes_is_set() {
         eventually(limit(), "every ack", || when(down.acked().messages >= 200));
         assert_eq!(rig.count(), 200);
         Some(down.acked().sends)
-    };
+    }
     // Ten or eleven messages make 1 MiB.
-    let Some((auto, fixed)) = sends("").zip(sends("max_batch_bytes = \"1MiB\"")) else { return };
+    let Some((auto, fixed)) = count_sends("").zip(count_sends("max_batch_bytes = \"1MiB\"")) else {
+        return;
+    };
     assert!(auto < 18 && fixed >= 18, "{auto} and {fixed} sends");
 }
 
@@ -383,7 +385,9 @@ fn partitions_added_to_the_destination_are_used_without_a_restart() {
 #[test]
 fn batches_above_the_frame_limit_of_the_destination_are_split() {
     let rig = Rig::new("payload_size = 1000\nmessages_range = [400, 400]\nmax_count = 400");
-    let Some(broker) = rig.pair.down.control() else { return };
+    let Some(broker) = rig.pair.down.control() else {
+        return skipped("a frame limit", "real servers have no fault switches");
+    };
     broker.limit_frames(40_000);
     let daemon = rig.start();
     let shown = source(&daemon, "all messages", |source| source["totals"]["messages"] == 400);
@@ -395,7 +399,9 @@ fn batches_above_the_frame_limit_of_the_destination_are_split() {
 #[test]
 fn a_crash_of_the_destination_is_reported_only_if_acked_messages_are_gone() {
     let rig = Rig::new(&format!("{STEADY}retry_interval = \"20ms\"\ndegraded_after = \"60s\""));
-    let Some(broker) = rig.pair.down.control() else { return };
+    let Some(broker) = rig.pair.down.control() else {
+        return skipped("a crash of the destination", "real servers have no fault switches");
+    };
     let daemon = rig.start();
     let lost_tails = |source: &Value| source["routed"]["routing"]["lost_tails"].as_u64();
     for (lose_tail, lost) in [(0, 0), (u64::from(u32::MAX), 1)] {

@@ -29,11 +29,11 @@ mod preload;
 mod proxy;
 mod relay;
 pub mod schema;
+mod skip;
 pub mod stage;
 mod switches;
 mod writer;
 
-use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -55,6 +55,7 @@ pub use port::Port;
 pub use postgres::{Postgres, ServerTls, Session, SqlRows, Stop};
 pub use preload::preload;
 pub use proxy::{Proxy, Toward};
+pub use skip::skipped;
 pub use switches::{Switch, Switches};
 pub use writer::Writer;
 
@@ -135,10 +136,4 @@ pub fn seed(test: &str) -> u64 {
     );
     println!("{test}: TIDEGATE_SEED={seed} repeats this run's choices");
     seed
-}
-
-/// Says why a test, or a part of it, is not run here.
-pub fn skipped(what: &str, why: &str) {
-    // Print past the test harness, which hides the output of passing tests.
-    let _ = std::io::stderr().write_all(format!("skipped: {what}: {why}\n").as_bytes());
 }

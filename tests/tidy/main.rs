@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod labels;
+mod skips;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -317,11 +317,6 @@ mod tests {
         }
     }
 
-    /// Prints past the test harness, which hides the output of passing tests.
-    fn skipped(why: &str) {
-        let _ = io::Write::write_all(&mut io::stderr(), format!("skipped: {why}\n").as_bytes());
-    }
-
     fn on_legacy<F: Future>(work: F) -> F::Output {
         let runtime = monoio::RuntimeBuilder::<monoio::LegacyDriver>::new().enable_timer().build();
         runtime.unwrap().block_on(work)
@@ -333,7 +328,7 @@ mod tests {
         match builder.with_entries(64).enable_timer().build() {
             Ok(mut runtime) => Some(runtime.block_on(work)),
             Err(e) => {
-                skipped(&format!("io_uring: {e}"));
+                crate::skip::skipped("io_uring", &e.to_string());
                 None
             }
         }
@@ -370,7 +365,7 @@ mod tests {
         for root in [std::env::temp_dir(), PathBuf::from("/dev/shm")] {
             match tempfile::tempdir_in(&root) {
                 Ok(dir) => test(dir.path()),
-                Err(e) => skipped(&format!("{}: {e}", root.display())),
+                Err(e) => crate::skip::skipped(&root.to_string_lossy(), &e.to_string()),
             }
         }
     }
@@ -497,7 +492,7 @@ mod tests {
         // A separate thread can have its own mount namespace, which ends with it.
         let end = std::thread::spawn(move || tiny_disk::full_then_read_only(&path)).join();
         if let Err(reason) = end.unwrap() {
-            skipped(&format!("a mount: {reason}"));
+            crate::skip::skipped("a mount", &reason);
         }
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use super::{Rig, SOURCE, feeds};
 use crate::support::fleet::{Fleet, LONG_LEASE, SHORT_LEASE};
 use crate::support::{
-    Config, Daemon, Groups, Home, Proxy, Workload, eventually, stage::limit, when,
+    Config, Daemon, Groups, Home, Proxy, Workload, eventually, skipped, stage::limit, when,
 };
 
 const WAIT: [&str; 4] = ["status", "--wait-caught-up", "--timeout", "1m"];
@@ -43,7 +43,9 @@ fn pair(lease: &'static str, config: impl Fn(&Rig) -> Config) -> Rig {
 #[test]
 fn a_member_has_units_only_while_it_can_log_in() {
     let mut rig = pair(SHORT_LEASE, |rig| Config::new(&rig.pair));
-    let Some(down) = rig.pair.down.control() else { return };
+    let Some(down) = rig.pair.down.control() else {
+        return skipped("a member that cannot log in", "real servers have no fault switches");
+    };
     let down = down.clone();
     let secrets = [0, 1].map(|member| rig.fleet.homes[member].path().join("password"));
     let way = Proxy::start(&rig.pair.down.address());

@@ -73,6 +73,9 @@ fn orderly_restarts_resend_nothing_and_idle_ones_add_nothing() {
         control.counters(stream, topic, 0).ok().map(|counters| counters.sends_received)
     };
     let sent = sends();
+    if sent.is_none() {
+        skipped("the count of sends", "real servers do not count requests");
+    }
     for _ in 0..3 {
         let mut daemon = rig.start();
         ready(&mut daemon);
@@ -110,7 +113,9 @@ fn an_orderly_restart_of_a_busy_mirror_resends_nothing() {
     rig.copied(&mut daemon);
     daemon.stop();
     rig.assert_exact();
-    let Some(down) = rig.pair.down.control() else { return };
+    let Some(down) = rig.pair.down.control() else {
+        return skipped("the count of sends", "real servers do not count requests");
+    };
     for partition in 0..2 {
         let counters = down.counters(&rig.topic.stream, &rig.topic.topic, partition);
         let counters = counters.expect("a partition");

@@ -153,6 +153,7 @@ fn a_replica_identity_without_the_routing_column_is_refused_with_advice_that_wor
     for sql in [KINDS, partitioned, listed] {
         let stage = Stage::new("", &BY_KIND.replace("$key", "shop"));
         if sql == listed && stage.pg.major() < 15 {
+            crate::support::skipped("a column list", "it needs Postgres 15");
             continue;
         }
         stage.pg.sql(sql);
@@ -176,7 +177,7 @@ fn the_advice_for_a_column_list_keeps_null_routing_values_and_long_payloads_writ
     for keys in ["", payload] {
         let mut stage = Stage::new(KINDS, &BY_KIND.replace("$key", "shop"));
         if stage.pg.major() < 15 {
-            return;
+            return crate::support::skipped("a column list", "it needs Postgres 15");
         }
         stage.source.insert_str(0, keys);
         stage.pg.sql(
