@@ -9,12 +9,11 @@ use std::sync::Arc;
 
 use super::{AdminClient, AdminError, ClusterAdmin, side_by_side};
 use crate::batch::TopicName;
-use crate::iggy_wire::management::Call;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown};
-use crate::shard::driver::link::into_reply;
-use crate::shard::event::{Place, RequestError};
+use crate::shard::event::{CallError, Place};
 
 /// The search for the node at which one partition should be read.
 pub(super) struct AuthoritySearch<'a> {
@@ -47,7 +46,9 @@ impl AuthoritySearch<'_> {
         let mut asked = self.client.link.place()?.address;
         for _ in 0..=MOST_HOPS {
             let link = self.client.node_link(&asked);
-            let Ok(Reply::Primary(node)) = link.call(&call).await.map(into_reply) else { break };
+            let Ok(Reply::Primary(node)) = link.call(&call).await.map(Answer::into_reply) else {
+                break;
+            };
             let place = link.place()?;
             let address = self.nodes.locate(&node, &place)?;
             if place.is(&address) {
@@ -97,9 +98,9 @@ impl AuthoritySearch<'_> {
                 return Err(why.clone());
             }
             let reply = match link.call(&Call::Plain(query.request())).await {
-                Ok(answer) => Ok(into_reply(answer)),
-                Err(RequestError::Failed(failure)) => Err(failure),
-                Err(RequestError::Unreachable(error)) => {
+                Ok(answer) => Ok(answer.into_reply()),
+                Err(CallError::Failed(failure)) => Err(failure),
+                Err(CallError::Unreachable(error)) => {
                     unreachable.borrow_mut().insert(node.clone(), error.to_string());
                     continue;
                 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use crate::iggy_wire::ServerError;
-use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::shard::event::{CallError, ConnFailure, Failure};
 
 /// A request to a cluster that has failed. The error's message begins with the cluster's key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,7 @@ pub(crate) struct AdminError {
 pub(crate) enum AdminErrorCause {
     /// The client could not connect, so the request was not sent.
     #[error("{0}")]
-    Unreachable(ConnError),
+    Unreachable(ConnFailure),
     /// The request was sent, but it was refused or got no usable reply.
     #[error("{0}")]
     Failed(Failure),
@@ -29,10 +29,10 @@ pub(crate) enum AdminErrorCause {
 }
 
 impl AdminError {
-    pub fn new(cluster: &Arc<str>, error: RequestError) -> AdminError {
+    pub fn new(cluster: &Arc<str>, error: CallError) -> AdminError {
         let cause = match error {
-            RequestError::Unreachable(error) => AdminErrorCause::Unreachable(error),
-            RequestError::Failed(failure) => AdminErrorCause::Failed(failure),
+            CallError::Unreachable(error) => AdminErrorCause::Unreachable(error),
+            CallError::Failed(failure) => AdminErrorCause::Failed(failure),
         };
         AdminError { cluster: cluster.clone(), cause }
     }
@@ -44,7 +44,7 @@ impl AdminError {
 
     /// Creates the error for a reply that is malformed or cannot be correct.
     pub fn malformed(cluster: &Arc<str>, why: impl Display) -> AdminError {
-        AdminError::new(cluster, RequestError::Failed(Failure::Malformed(why.to_string())))
+        AdminError::new(cluster, CallError::Failed(Failure::Malformed(why.to_string())))
     }
 
     pub fn unexpected_reply(cluster: &Arc<str>) -> AdminError {

@@ -34,9 +34,9 @@ use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::shard::cluster::nodes::Nodes;
 pub(crate) use crate::shard::driver::link::MAX_IN_FLIGHT;
-use crate::shard::driver::link::{SharedLink, into_reply};
+use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::RequestError;
+use crate::shard::event::CallError;
 
 /// The back-off for a request that a busy server refuses: one pause before each retry. After the
 /// last retry, the refusal is returned.
@@ -58,7 +58,7 @@ pub(crate) trait ClusterAdmin {
     fn key(&self) -> &Arc<str>;
 
     /// Sends a call once, without retries. It connects first if there is no connection.
-    async fn attempt(&self, call: &Call) -> Result<Answer, RequestError>;
+    async fn attempt(&self, call: &Call) -> Result<Answer, CallError>;
 
     async fn sleep(&self, time: Duration);
 
@@ -82,7 +82,7 @@ pub(crate) trait ClusterAdmin {
     /// reply up to `resends` times.
     async fn repeat<T>(
         &self,
-        attempt: impl AsyncFn() -> Result<T, RequestError>,
+        attempt: impl AsyncFn() -> Result<T, CallError>,
     ) -> Result<T, AdminError> {
         let mut busy_pauses = BUSY_PAUSES.into_iter();
         let mut resend_pauses = std::iter::repeat_n(RESEND_PAUSE, self.resends());
@@ -108,7 +108,7 @@ pub(crate) trait ClusterAdmin {
 
     /// Like `call`, for an idempotent `Request` of the kind that the shards also send.
     async fn ask(&self, request: Request) -> Result<Reply, AdminError> {
-        self.call(&Call::Plain(request)).await.map(into_reply)
+        self.call(&Call::Plain(request)).await.map(Answer::into_reply)
     }
 
     /// Looks up a topic. Returns `None` if the topic or its stream does not exist.
@@ -276,7 +276,7 @@ impl ClusterAdmin for AdminClient {
         &self.plan.key
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Answer, RequestError> {
+    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
         self.link.call(call).await
     }
 

@@ -11,8 +11,8 @@ use crate::iggy_wire::{
     PollFrom, Polled, Record, Relay, Reply, Request, SendTo, ServerError, TopicInfo, Verify,
 };
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
-use crate::shard::driver::link::{into_reply, refusal};
-use crate::shard::event::RequestError;
+use crate::shard::driver::link::refusal;
+use crate::shard::event::CallError;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::time::UnixMicros;
 
@@ -144,7 +144,7 @@ impl<'a> PartitionClient<'a> {
                 _ => Ok(answer),
             }
         };
-        match self.client.repeat(attempt).await?.map(into_reply) {
+        match self.client.repeat(attempt).await?.map(Answer::into_reply) {
             Ok(Reply::Sent { base_offset: Some(_) }) => Ok(()),
             Ok(_) => Err(AdminError::unexpected_reply(self.cluster())),
             Err(error) => Err(AdminError::new(self.cluster(), error)),
@@ -161,13 +161,13 @@ impl<'a> PartitionClient<'a> {
         count: u32,
         bytes: u64,
         limit: u64,
-    ) -> Result<Reply, RequestError> {
+    ) -> Result<Reply, CallError> {
         let TopicName { stream, topic } = self.topic.clone();
         let poll = Request::Poll { stream, topic, partition: self.partition, from, count };
         let admitted = self.client.poll_window.admit(bytes).await;
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let reply = into_reply(link.call_within(&Call::Plain(poll), limit).await?);
+        let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
         if let Some(delay) = link.latest_delay() {
             admitted.handle_reply(delay);
         }

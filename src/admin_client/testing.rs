@@ -13,16 +13,16 @@ use tokio::sync::oneshot;
 
 use super::ClusterAdmin;
 use crate::iggy_wire::management::{Answer, Call};
-use crate::shard::event::RequestError;
+use crate::shard::event::CallError;
 
 /// A call that waits for its answer.
 pub(crate) struct QueuedCall {
     pub call: Call,
-    caller: oneshot::Sender<Result<Answer, RequestError>>,
+    caller: oneshot::Sender<Result<Answer, CallError>>,
 }
 
 impl QueuedCall {
-    pub fn answer(self, answer: Result<Answer, RequestError>) {
+    pub fn answer(self, answer: Result<Answer, CallError>) {
         let _ = self.caller.send(answer);
     }
 }
@@ -60,7 +60,7 @@ impl ClusterAdmin for QueuedAdmin {
         &self.key
     }
 
-    async fn attempt(&self, call: &Call) -> Result<Answer, RequestError> {
+    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
         let (caller, answer) = oneshot::channel();
         self.calls.borrow_mut().push(QueuedCall { call: call.clone(), caller });
         answer.await.expect("every call is answered")

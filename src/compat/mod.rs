@@ -7,7 +7,9 @@ mod admin;
 mod cli;
 mod commands;
 mod config;
+mod conn_error;
 mod control;
+mod events;
 pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;
@@ -15,3 +17,4 @@ mod pipeline;
 mod routed;
 mod shard;
 mod state;
+mod waiter;

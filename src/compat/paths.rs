@@ -71,13 +71,16 @@ pub mod shard_driver {
 pub mod shard_driver_files { pub use crate::compat::state::read_all; }
 pub mod shard_driver_shard { pub use crate::compat::shard::{Decide, spawn}; }
 pub mod shard_driver_signals { pub use crate::shard::driver::signals::StopWaker as StopBell; }
+pub mod shard_event { pub use crate::compat::{conn_error::{ConnError, RequestError},
+    events::{Command, Event, FromControl, ToControl}}; }
 pub mod shard_mailbox { pub use crate::{compat::shard::{FromShard, Signed, ToShard},
     shard::mailbox::{Waker as Bell, ChannelSender as Post}}; }
 pub mod shard_pipeline {
     pub use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark as Press;
 }
 pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::Reservation as Holding; }
-pub mod shard_pipeline_conns { pub use crate::shard::pipeline::conns::ConnOptions as Wish; }
+pub mod shard_pipeline_conns { pub use crate::{shard::pipeline::conns::ConnOptions as Wish,
+    compat::waiter::{ReleasedPurpose as Purpose, ReleasedWaiter as Waiter}}; }
 pub mod shard_rebuild { pub use crate::ops::rebuild::search::ReadRequest as Ask; }
 pub mod shard_snapshot { pub use crate::shard::snapshot::ProducerCounters as OutletCounters; }
 pub mod statefile_format { pub use crate::compat::state::decode; }

@@ -2,7 +2,6 @@
 
 use crate::batch::FeedId;
 use crate::iggy_wire::Request;
-use crate::shard::driver::queue::EventQueue;
 use crate::shard::event::{Command, ConnId, Event, Input, Output, Wake};
 use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::conns::{Conns, Waiter};
@@ -12,11 +11,7 @@ use crate::time::{Millis, Now};
 fn commands<T>(out: &mut Vec<Command>, call: impl FnOnce(&mut Vec<Output>) -> T) -> T {
     let mut outputs = Vec::new();
     let result = call(&mut outputs);
-    for output in outputs {
-        if let Output::Command(command) = output {
-            out.push(command);
-        }
-    }
+    out.extend(outputs.into_iter().filter_map(Output::into_command));
     result
 }
 
@@ -24,7 +19,7 @@ impl Pipeline {
     /// Takes every event, runs the feeds concerned and starts the saves that are due.
     /// Returns when the next step is needed if no event comes first.
     pub fn step(&mut self, now: Now, events: &mut Vec<Event>, out: &mut Vec<Command>) -> Wake {
-        commands(out, |out| self.advance(now, events.drain(..).map(Input::Event), out))
+        commands(out, |out| self.advance(now, events.drain(..).map(Input::from), out))
     }
 }
 
@@ -63,9 +58,6 @@ impl Conns {
         waiter: Waiter,
         out: &mut Vec<Command>,
     ) {
-        commands(out, |out| _ = self.send_request(conn, request, reply_limit, waiter, out));
+        commands(out, |out| _ = self.send_request(conn, request, reply_limit, waiter.into(), out));
     }
 }
-
-/// A source inside an [`Input`] would remove this auto trait.
-impl std::panic::UnwindSafe for EventQueue {}

@@ -65,13 +65,9 @@ impl<D: Decide> Decider for Adapter<D> {
         if let Some(pipeline) = decide.as_pipeline() {
             return pipeline.advance(now, inputs, out);
         }
-        for input in inputs {
-            if let Input::Event(event) = input {
-                events.push(event);
-            }
-        }
+        events.extend(inputs.filter_map(Input::into_event));
         let wake = decide.step(now, events, &mut commands);
-        out.extend(commands.into_iter().map(Output::Command));
+        out.extend(commands.into_iter().map(Output::from));
         wake
     }
 
@@ -117,7 +113,7 @@ pub fn spawn<D: Decide>(
 impl From<ToShard> for ShardCommand {
     fn from(command: ToShard) -> ShardCommand {
         match command {
-            ToShard::Control(message) => ShardCommand::Input(Input::control(message)),
+            ToShard::Control(message) => ShardCommand::Input(message.into()),
             ToShard::Stop => ShardCommand::Stop,
         }
     }
@@ -126,13 +122,13 @@ impl From<ToShard> for ShardCommand {
 impl From<ShardMessage> for FromShard {
     fn from(message: ShardMessage) -> FromShard {
         match message {
-            ShardMessage::Pipeline(message) => FromShard::Control(message),
             ShardMessage::Status(status) => FromShard::Snapshot(Box::new(snapshot(*status))),
             ShardMessage::Removed(_) | ShardMessage::Save(_) | ShardMessage::Released(_) => {
                 unreachable!("`ToShard` can neither remove nor share a source")
             }
             ShardMessage::Transfers(_) => unreachable!("only the daemon paces a pipeline"),
             ShardMessage::Ended(result) => FromShard::Ended(result),
+            message => FromShard::Control(message.into_released().expect("a feed's message")),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::shard::admin_command::{
     Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder, SourceCommand,
 };
 use crate::shard::driver::wake::listen;
-use crate::shard::event::{FromControl, Input};
+use crate::shard::event::Input;
 use crate::shard::mailbox::Inbox;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::{Condition, Status, condition, reason};
@@ -70,7 +70,7 @@ impl AdminCommands {
                 match self.target(control, &key, can, "abandon a batch") {
                     Ok((feed, FeedHome { shard })) => {
                         let order = self.await_answer(reply);
-                        control.send(shard, FromControl::Abandon { feed, order, range });
+                        control.send(shard, Input::Abandon { feed, order, range });
                     }
                     Err(refused) => reply(Err(refused)),
                 }
@@ -228,7 +228,7 @@ impl AdminCommands {
             true => self.paused.borrow_mut().insert(key.clone(), why),
             false => self.paused.borrow_mut().remove(key),
         };
-        control.broadcast(|| FromControl::Pause { source: key.clone(), paused });
+        control.broadcast(|| Input::Pause { source: key.clone(), paused });
         for mirror in control.mirrors.borrow().iter().filter(|mirror| mirror.plan.key == *key) {
             mirror.set_paused(control.clock.now(), paused);
         }
@@ -366,7 +366,7 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
         let why = format!("{why}; it is read when the daemon starts or reloads");
         return Err(Refused::Conflict(why));
     }
-    control.broadcast(|| FromControl::Restart { source: key.clone() });
+    control.broadcast(|| Input::Restart { source: key.clone() });
     for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
         source.update(|provisioner| provisioner.begin_again(control.clock.now()));
     }

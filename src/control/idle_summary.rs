@@ -18,7 +18,7 @@ use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Request, ServerError};
 use crate::shard::driver::link::SharedLink;
-use crate::shard::event::{Failure, Input, RequestError};
+use crate::shard::event::{CallError, Failure, Input};
 use crate::shard::mirror::watch::IdleEvent;
 
 /// The time before the first summary, in which the source finds its topics and starts their feeds.
@@ -41,10 +41,10 @@ enum NoSummary {
     Unsuitable,
 }
 
-impl From<RequestError> for NoSummary {
-    fn from(error: RequestError) -> NoSummary {
+impl From<CallError> for NoSummary {
+    fn from(error: CallError) -> NoSummary {
         match error {
-            RequestError::Failed(
+            CallError::Failed(
                 Failure::Refused(ServerError::UNAUTHORIZED) | Failure::TooLarge { .. },
             ) => NoSummary::Unsuitable,
             _ => NoSummary::Failed,

@@ -80,7 +80,7 @@ use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::driver::signals::StopWaker;
 use crate::shard::driver::spills;
 use crate::shard::driver::wake::{Listener, listen};
-use crate::shard::event::{FromControl, Input, ToControl};
+use crate::shard::event::Input;
 use crate::shard::mailbox::{Inbox, ShardCommand, ShardMessage, mailbox};
 use crate::shard::pin::PinError;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
@@ -388,7 +388,7 @@ impl Control {
         if self.draining.replace(true) {
             return;
         }
-        self.broadcast(|| FromControl::Drain);
+        self.broadcast(|| Input::Drain);
         self.group.iter().for_each(Group::leave);
         self.mirrors.borrow().iter().for_each(|source| source.end());
     }
@@ -434,13 +434,14 @@ impl Control {
                 if self.shards.handle_status(shard, *status) {
                     self.changed();
                 }
+                return;
             }
-            ShardMessage::Pipeline(message) => self.handle_pipeline_message(shard, message),
             ShardMessage::Transfers(transfers) => {
                 let (path, report) = *transfers;
                 let now = self.clock.now().mono;
                 let grants = self.paths.borrow_mut().handle_report(now, shard, &path, report);
                 (0..).zip(grants).for_each(|(shard, grant)| self.shards.send(shard, grant));
+                return;
             }
             ShardMessage::Removed(removed) => {
                 self.feeds.borrow_mut().retain(|id, _| !removed.feeds.contains(id));
@@ -460,31 +461,30 @@ impl Control {
                     .for_each(|(group, unit)| group.handle_unit_stopped(&unit));
             }
             ShardMessage::Ended(result) => self.handle_ended(shard, result),
-        }
-    }
-
-    fn handle_pipeline_message(&self, shard: u16, message: ToControl) {
-        match message {
-            ToControl::Drained => self.shards.mark_drained(shard),
-            ToControl::EnsureDestination { feed } => {
+            ShardMessage::Drained => self.shards.mark_drained(shard),
+            ShardMessage::EnsureDestination { feed } => {
                 if let Some((source, topic)) = self.mirror_of(feed) {
                     source.update(|it| it.ensure(self.clock.now(), topic, feed));
                 }
             }
-            ToControl::DestinationReleased { feed, began_in } => {
+            ShardMessage::DestinationReleased { feed, began_in } => {
                 if let Some((source, topic)) = self.mirror_of(feed) {
                     source.update(|it| it.released(self.clock.now(), topic, feed, began_in));
                 }
             }
-            ToControl::LargeSlotWanted { feed } => {
+            ShardMessage::OversizePermitWanted { feed } => {
                 self.grant_large_slot(self.large_slot.borrow_mut().wanted(shard, feed));
             }
-            ToControl::LargeSlotReleased { feed } => {
+            ShardMessage::OversizePermitReleased { feed } => {
                 self.grant_large_slot(self.large_slot.borrow_mut().released(shard, feed));
             }
-            ToControl::Note { source, unusual: true, text } => tracing::warn!(%source, "{text}"),
-            ToControl::Note { source, unusual: false, text } => tracing::info!(%source, "{text}"),
-            ToControl::Abandoned { order, answer } => self.commands.handle_answer(order, answer),
+            ShardMessage::Note { source, unusual: true, text } => tracing::warn!(%source, "{text}"),
+            ShardMessage::Note { source, unusual: false, text } => {
+                tracing::info!(%source, "{text}")
+            }
+            ShardMessage::CommandAnswered { order, answer } => {
+                self.commands.handle_answer(order, answer)
+            }
         }
         self.wake.notify();
     }
@@ -505,17 +505,17 @@ impl Control {
 
     fn grant_large_slot(&self, next: Option<(u16, FeedId)>) {
         if let Some((shard, feed)) = next {
-            self.send(shard, FromControl::LargeSlotGranted { feed });
+            self.send(shard, Input::OversizePermitGranted { feed });
         }
     }
 
-    fn send(&self, shard: u16, message: FromControl) {
-        self.shards.send(shard, Input::control(message));
+    fn send(&self, shard: u16, message: Input) {
+        self.shards.send(shard, message);
         self.wake.notify();
     }
 
-    fn broadcast(&self, message: impl Fn() -> FromControl) {
-        self.shards.broadcast(|| Input::control(message()));
+    fn broadcast(&self, message: impl Fn() -> Input) {
+        self.shards.broadcast(message);
         self.wake.notify();
     }
 }

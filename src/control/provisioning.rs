@@ -32,7 +32,7 @@ use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
-use crate::shard::event::{FromControl, Input, RequestError};
+use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::RENEW_AT_MOST_EVERY;
 use crate::shard::pipeline::source::save_failed;
@@ -347,10 +347,10 @@ impl Source {
             control.shards.send(shard, Input::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);
-        control.send(shard, FromControl::AddFeed(Box::new(spec)));
+        control.send(shard, Input::AddFeed(Box::new(spec)));
     }
 
-    fn to_feeds(&self, control: &Control, topic: usize, message: impl Fn(FeedId) -> FromControl) {
+    fn to_feeds(&self, control: &Control, topic: usize, message: impl Fn(FeedId) -> Input) {
         for (shard, id) in self.feeds.borrow().of_topic(topic) {
             control.send(shard, message(id));
         }
@@ -447,7 +447,7 @@ pub(crate) async fn run(
     // Each shard's file must keep these entries, also before their feeds start.
     for (shard, entries) in &saved.carried {
         let (plan, entries, generation) = (source.plan.clone(), entries.clone(), saved.generation);
-        control.send(*shard, FromControl::Carry { plan, generation, entries });
+        control.send(*shard, Input::Carry { plan, generation, entries });
     }
     let now = control.clock.now();
     let (plan, seed) = (source.plan.clone(), fastrand::u64(..));
@@ -481,7 +481,7 @@ pub(crate) async fn run(
 
 /// The end of something that the provisioner has asked for.
 enum Completion {
-    Answered(TopicPlan, Result<Answer, RequestError>),
+    Answered(TopicPlan, Result<Answer, CallError>),
     Listed(Listed),
 }
 
@@ -622,14 +622,17 @@ fn carry_out(control: &Control, source: &Source, machine: &mut Provisioner, gene
             Output::Add(feed) => source.handle_found(control, machine, *feed, generation),
             Output::Ready { feed, result } => {
                 if let Some(FeedHome { shard }) = control.home(feed) {
-                    control.send(shard, FromControl::DestinationReady { feed, result });
+                    control.send(shard, Input::DestinationReady { feed, result });
                 }
             }
             Output::Release { topic } => {
-                source.to_feeds(control, topic, |feed| FromControl::ReleaseDestination { feed });
+                source.to_feeds(control, topic, |feed| Input::ReleaseDestination { feed });
             }
             Output::LookAgain { topic, created_at } => {
-                source.to_feeds(control, topic, |feed| FromControl::LookAgain { feed, created_at });
+                source.to_feeds(control, topic, |feed| Input::DestinationChanged {
+                    feed,
+                    created_at,
+                });
             }
             Output::Notice(notice) => log_notice(&source.plan.key, notice),
         }

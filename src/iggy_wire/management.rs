@@ -143,6 +143,15 @@ pub(crate) enum Answer {
     Users(Vec<UserInfo>),
     UserId(u32),
     Grants(Grants),
+    /// The undecoded body of the reply to a [`Query`].
+    QueryBody(Bytes),
+}
+
+impl Answer {
+    /// The reply to a plain request. Any other answer counts as [`Reply::Done`].
+    pub fn into_reply(self) -> Reply {
+        if let Answer::Plain(reply) = self { reply } else { Reply::Done }
+    }
 }
 
 /// A consumer group of one topic.

@@ -136,6 +136,7 @@ pub(crate) struct SnapshotCommand {
 }
 
 /// The same on its way to the shard, which answers under the command's `number`.
+#[derive(Debug)]
 pub(crate) struct SnapshotOrder {
     pub feed: FeedId,
     pub number: u64,

@@ -1,24 +1,29 @@
-//! What goes into and out of a shard's pipeline, and the messages between a shard and the control
-//! thread.
+//! The inputs and outputs of a shard's pipeline, and the ids and errors that they carry.
 //!
-//! The driver performs each [`Command`] and reports its result as exactly one [`Event`]. It makes
-//! no decisions. Each step of the pipeline receives the time as [`crate::time::Now`]. The private
-//! `Input` and `Output` wrap these two, and take every new variant.
+//! The pipeline makes decisions and does no I/O. It emits an `Output` for each thing that it wants
+//! done, the driver does it, and the result returns as an `Input`. Commands of the control thread
+//! arrive as inputs too.
+//!
+//! [`Event`] and [`Command`] are the forms of these two that other programs use. The daemon never
+//! builds them, so a new variant goes into `Input` or `Output` only.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
+pub use crate::compat::paths::shard_event::*;
 use crate::config::{CapturePlan, MirrorPlan};
+use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
+use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::run::Scanned;
-use crate::iggy_wire::{Reply, Request};
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::pacing::{Grant, PathKey, TransferReport};
-use crate::shard::admin_command::{Abandon, Answer, SnapshotOrder};
+use crate::pacing::{Grant, PathKey};
+use crate::shard::admin_command::{Abandon, SnapshotOrder};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::IdleEvent;
 use crate::shard::pipeline::leaving::Removed;
@@ -29,66 +34,132 @@ use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
-/// Everything that reaches the pipeline, in the order of arrival.
+/// Something that the pipeline has to react to. Inputs are handled in the order of their arrival.
+#[derive(Debug)]
 pub(crate) enum Input {
-    Event(Event),
+    /// A connection to Iggy has been dialled and has logged in.
+    ConnUp { conn: ConnId, server_version: String, place: Place },
+    /// The dial or the login failed, or the connection ended. Every request that was outstanding
+    /// on it has already been answered with a failure.
+    ConnDown { conn: ConnId, cause: ConnFailure },
+    /// The result of one [`Output::Request`].
+    Replied {
+        ticket: Ticket,
+        result: Result<Answer, Failure>,
+        /// For a large poll reply, the checksum verification that the driver did while the bytes
+        /// arrived (see [`Output::ScanPolls`]). Without it, the feed verifies the reply itself.
+        scan: Option<Box<Scanned>>,
+    },
+    /// Other news from a connection to Iggy, such as a measured round trip.
     Conn(ConnEvent),
-    /// Precedes the reply to a poll that was verified while it arrived.
-    Scanned(Box<Scanned>),
-    /// Run this routed source. After a removal, the spec must come from the latest state file.
-    AddRouted(Box<RoutedSpec>),
-    /// It may precede its feed, because the worker starts first.
+    /// The result of one [`Output::Persist`].
+    Persisted { source: SourceKey, generation: u64, result: Result<(), SaveError> },
+    /// Something has happened on a connection to Postgres.
+    Pg { conn: PgConnId, event: PgEvent },
+    /// The result of one [`Output::Spill`]: the bytes that were read, or none for a write.
+    Spilled { feed: FeedId, result: Result<Vec<u8>, String> },
+    /// A worker thread has news for its source. The worker starts first, so this may arrive before
+    /// the feed has been added.
     Worker(FeedId, WorkerEvent),
-    Mirror(FeedId, MirrorEvent),
-    /// For the watches of this mirror's idle partitions.
-    Idle(SourceKey, IdleEvent),
+
+    // The control thread sends the remaining variants.
+    /// The entries of a mirror's state file on this shard, sent before any of its feeds is added.
+    /// Every save includes them, so that a partition without a running feed keeps its position.
+    Carry { plan: Arc<MirrorPlan>, generation: u64, entries: Vec<FeedState> },
+    /// Start this mirror feed.
+    AddFeed(Box<FeedSpec>),
+    /// Start this routed source. After a removal, the spec must come from the latest state file.
+    AddRouted(Box<RoutedSpec>),
+    /// Start this Postgres capture. Only other programs send this; the daemon uses `AddRouted`.
+    AddCapture(Box<CaptureSpec>),
+    /// Give up the batches that a capture cannot deliver. [`ShardMessage::CommandAnswered`]
+    /// reports the result with the same `order`.
+    Abandon { feed: FeedId, order: u64, range: Abandon },
+    /// Start or cancel the copy of a table, as an operator has asked.
     Snapshot(SnapshotOrder),
-    /// The shard's new part of a path's budget.
+    /// The reply to [`ShardMessage::EnsureDestination`]: the creation time of the destination
+    /// topic, or the reason why it could not be created.
+    DestinationReady { feed: FeedId, result: Result<u64, String> },
+    /// The destination topic was deleted or replaced. Stop sending until it has been looked up
+    /// again, and reply with [`ShardMessage::DestinationReleased`].
+    ReleaseDestination { feed: FeedId },
+    /// The destination topic was deleted or replaced, so look it up before the next send.
+    /// `created_at` is the creation time of the current topic, or 0 if there is none.
+    DestinationChanged { feed: FeedId, created_at: u64 },
+    /// The feed now holds the daemon's one oversize permit, and may read a message that is larger
+    /// than the shard's buffer budget.
+    OversizePermitGranted { feed: FeedId },
+    /// Any other message for one mirror feed, such as a changed rate limit.
+    Mirror(FeedId, MirrorEvent),
+    /// News about the idle partitions of this mirror, for the watches that poll on their behalf.
+    Idle(SourceKey, IdleEvent),
+    /// How many bytes this shard may now have in flight to or from one cluster.
     Grant(Box<(PathKey, Grant)>),
-    /// Drain this source for at most this long, then forget it. Nothing for it may follow until
-    /// [`Output::Removed`].
+    /// An operator has paused or resumed a source. At start-up, a pause precedes the feeds.
+    Pause { source: SourceKey, paused: bool },
+    /// Restart every feed of the source from its saved position, including stopped feeds.
+    Restart { source: SourceKey },
+    /// Drain this source for at most this long, then forget it. No other input for the source may
+    /// follow until the pipeline has emitted [`Output::Removed`].
     Remove(SourceKey, Duration),
-    /// Drain this feed, then drop it → [`Output::Released`]. Its entry stays in the state file, and
-    /// a new feed of its partition or slot continues from that.
+    /// Drain this feed, drop it, and reply with [`ShardMessage::Released`]. Its entry stays in the
+    /// state file, and a later feed of the same partition or replication slot continues from it.
     Release(FeedId),
-    /// Close the connections of these sources to Iggy, and keep them closed until the next fence.
-    /// It comes first in its step.
+    /// The daemon's lease has expired for these sources. Close their connections to Iggy, and keep
+    /// them closed until the next `Fence`. The driver puts this first in a step.
     Fence(BTreeSet<SourceKey>),
+    /// Let every feed finish its sends and save, then reply with [`ShardMessage::Drained`].
+    Drain,
 }
 
-/// Everything that leaves the pipeline, in the order in which it is to be performed.
+/// Something that the pipeline wants done. The driver performs outputs in order.
+#[derive(Debug)]
 pub(crate) enum Output {
-    Command(Command),
+    /// Dial the cluster and log in, which ends in [`Input::ConnUp`] or [`Input::ConnDown`].
+    /// Without a `node` (`host:port`), the configured addresses are tried in order.
+    Connect { conn: ConnId, cluster: Arc<str>, node: Option<Arc<str>> },
+    /// Reset the connection at once. Its outstanding requests fail with [`Failure::Lost`], and
+    /// [`Input::ConnDown`] follows.
+    Close { conn: ConnId },
+    /// Send one request, which ends in one [`Input::Replied`] with the same ticket.
+    Request {
+        conn: ConnId,
+        ticket: Ticket,
+        request: Request,
+        /// The largest reply to accept, in bytes. A larger one fails the request with
+        /// [`Failure::TooLarge`] and closes the connection.
+        reply_limit: u32,
+        /// Without a reply for this long, the request fails with [`Failure::TimedOut`].
+        timeout: Duration,
+    },
+    /// Start or cancel a long poll, which the server answers when new messages arrive.
     Wait(ConnId, WaitCommand),
-    /// From now on, verify this connection's long poll replies while they arrive →
-    /// [`Input::Scanned`]. It only saves time: a feed scans a reply that comes without one.
-    Scan(ConnId),
-    /// This connection may stay silent for so long before it is pinged.
+    /// From now on, verify the large poll replies of this connection while they arrive, when their
+    /// bytes are still in the CPU's cache. This only saves time.
+    ScanPolls(ConnId),
+    /// Let this connection stay silent for so long before it is pinged.
     IdlePing(ConnId, Duration),
+    /// Write `image` as the source's state file on this shard, which ends in [`Input::Persisted`].
+    /// A source has at most one save outstanding, and its generations only grow (I4).
+    Persist { source: SourceKey, generation: u64, image: Vec<u8> },
+    /// Perform an operation on a connection to Postgres.
+    Pg { conn: PgConnId, command: PgCommand },
+    /// Write, read or delete the file that holds a large transaction until its commit. Each
+    /// operation ends in one [`Input::Spilled`], in order.
+    Spill { feed: FeedId, op: Spill },
+    /// Pass a request to the worker thread of this feed's source.
     Worker(FeedId, WorkerRequest),
-    /// For the controller of a path, which may answer with [`Input::Grant`].
-    Transfers(Box<(PathKey, TransferReport)>),
-    /// The source may now start again from its files.
+    /// The pipeline has forgotten a source. The driver closes the source's connections to Postgres,
+    /// and then tells the control thread.
     Removed(Removed),
-    /// The feed is gone, and its last save has ended.
-    Released(FeedId),
+    /// Pass a message to the control thread.
+    ToControl(ShardMessage),
 }
 
 impl Input {
-    pub fn control(message: FromControl) -> Input {
-        Input::Event(Event::Control(message))
-    }
-}
-
-impl From<Command> for Output {
-    fn from(command: Command) -> Output {
-        Output::Command(command)
-    }
-}
-
-impl Output {
-    pub fn control(message: ToControl) -> Output {
-        Output::Command(Command::Control(message))
+    /// The input that reports the result of a request.
+    pub fn replied(ticket: Ticket, result: Result<Answer, Failure>) -> Input {
+        Input::Replied { ticket, result, scan: None }
     }
 }
 
@@ -108,122 +179,6 @@ pub struct Place {
     pub address: Arc<str>,
     /// Address and port of the peer, as the socket knows them.
     pub peer: Arc<str>,
-}
-
-/// An operation that the pipeline requests from the driver.
-#[derive(Debug)]
-pub enum Command {
-    /// Dial the cluster and log in → [`Event::ConnUp`] or [`Event::ConnDown`]. Bounded by the
-    /// cluster's `connect_timeout`.
-    Connect {
-        /// Slot to fill; it is down.
-        conn: ConnId,
-        /// Key in `[clusters]`.
-        cluster: Arc<str>,
-        /// `host:port` of the node to reach; `None`: the configured addresses in order.
-        node: Option<Arc<str>>,
-    },
-    /// Close the socket at once (`SO_LINGER` 0). Outstanding requests end as
-    /// [`Failure::Lost`], then [`Event::ConnDown`] follows.
-    Close {
-        /// Slot to close; it is up.
-        conn: ConnId,
-    },
-    /// Send one request → [`Event::Replied`]. Requests of a connection are written in order.
-    Request {
-        /// Slot to use; it is up.
-        conn: ConnId,
-        /// Returned with the reply.
-        ticket: Ticket,
-        /// The request.
-        request: Request,
-        /// The largest reply frame to read, in bytes. A larger one causes [`Failure::TooLarge`] and
-        /// closes the connection.
-        reply_limit: u32,
-        /// After this long without a reply, the request fails with [`Failure::TimedOut`]. The
-        /// driver then pings the server (reads) or closes the connection (sends).
-        timeout: Duration,
-    },
-    /// Save this image as the source's file on this shard → [`Event::Persisted`]. At most one
-    /// per source is outstanding.
-    Persist {
-        /// The source that owns the file.
-        source: SourceKey,
-        /// Higher than any earlier generation (I4).
-        generation: u64,
-        /// Encoded file, see [`crate::statefile::format`].
-        image: Vec<u8>,
-    },
-    /// An operation on a Postgres connection.
-    Pg {
-        /// Slot.
-        conn: PgConnId,
-        /// The operation.
-        command: PgCommand,
-    },
-    /// An operation on a spill file → [`Event::Spilled`], in order.
-    Spill {
-        /// The feed that owns the file.
-        feed: FeedId,
-        /// The operation.
-        op: Spill,
-    },
-    /// A message to the control thread.
-    Control(ToControl),
-}
-
-/// What the driver reports to the pipeline.
-#[derive(Debug)]
-pub enum Event {
-    /// Logged in.
-    ConnUp {
-        /// Slot.
-        conn: ConnId,
-        /// Version string of the server.
-        server_version: String,
-        /// The server's address.
-        place: Place,
-    },
-    /// Dial or login failed, or the connection ended. Every outstanding request was answered
-    /// with a failure before this.
-    ConnDown {
-        /// Slot.
-        conn: ConnId,
-        /// The cause.
-        cause: ConnError,
-    },
-    /// The result of one [`Command::Request`].
-    Replied {
-        /// The request's ticket.
-        ticket: Ticket,
-        /// The reply or the failure.
-        result: Result<Reply, Failure>,
-    },
-    /// The result of one [`Command::Persist`].
-    Persisted {
-        /// The source that owns the file.
-        source: SourceKey,
-        /// The generation of the save.
-        generation: u64,
-        /// Whether the file is on disk.
-        result: Result<(), SaveError>,
-    },
-    /// An event on a Postgres connection.
-    Pg {
-        /// Slot.
-        conn: PgConnId,
-        /// The event.
-        event: PgEvent,
-    },
-    /// The result of one [`Command::Spill`].
-    Spilled {
-        /// The feed that owns the file.
-        feed: FeedId,
-        /// The bytes read (empty for other operations), or the error text.
-        result: Result<Vec<u8>, String>,
-    },
-    /// A message from the control thread.
-    Control(FromControl),
 }
 
 /// Why a request failed.
@@ -251,248 +206,107 @@ pub enum Failure {
 
 /// Why a request that dials its own connection has no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RequestError {
-    /// No connection: the request was not sent.
-    Unreachable(ConnError),
+pub(crate) enum CallError {
+    /// No connection could be made, so the request was not sent.
+    Unreachable(ConnFailure),
     /// The request was sent and failed.
     Failed(Failure),
 }
 
-/// Why a connection is down.
+/// Why a connection to Iggy could not be made, or has ended. `address` is the node's `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnError {
-    /// The name does not resolve.
+pub(crate) enum ConnFailure {
     #[error("{address} does not resolve: {why}")]
-    Resolve {
-        /// `host:port` as configured.
-        address: String,
-        /// The resolver's error text.
-        why: String,
-    },
-    /// Nothing accepted the connection.
+    Resolve { address: String, why: String },
+    /// Nothing accepted the connection in time.
     #[error("{address} cannot be reached: {why}")]
-    Dial {
-        /// `host:port` as configured.
-        address: String,
-        /// The operating system's error text.
-        why: String,
-    },
-    /// A wrong password, unknown token or inactive user. A retry will not help.
+    Dial { address: String, why: String },
+    /// TLS failed in a way that the operator has to correct, such as an untrusted certificate.
+    #[error("{address} cannot be reached: TLS: {why}")]
+    Tls { address: String, why: String },
+    /// The password is wrong, the token unknown or the user inactive. A retry will not help.
     #[error("{address} refused the login: {why}")]
-    Login {
-        /// `host:port` as configured.
-        address: String,
-        /// The server's reason.
-        why: String,
-    },
-    /// A server version this program was not tested with.
+    Login { address: String, why: String },
+    /// The server accepts only protocol versions that this program does not speak.
+    #[error("{address} refused the login: it speaks protocol {versions}")]
+    UnknownProtocol { address: String, versions: String },
+    /// The server's version is outside the range that this program was tested with.
     #[error(
         "{address} runs version {seen}, expected 0.9.x with protocol 0.11.0 or 0.10.x with \
          protocol 0.12.2; set allow_untested_server = true on the cluster to accept it"
     )]
-    /// The server's version is outside the tested range.
-    UntestedServer {
-        /// `host:port` as configured.
-        address: String,
-        /// Version string.
-        seen: String,
-    },
-    /// The server ended the session.
+    UntestedServer { address: String, seen: String },
+    /// The server ended the session, with this reason code.
     #[error("evicted by the server, reason {0}")]
     Evicted(u8),
-    /// Bytes that do not follow the protocol.
+    /// The server sent bytes that do not follow the protocol.
     #[error("protocol violation: {0}")]
     Protocol(String),
-    /// A request and the ping after it went unanswered.
+    /// The server answered neither a request nor the ping that followed it.
     #[error("no answer for {0:?}")]
     Silent(Duration),
-    /// A reply was larger than its reservation.
+    /// A reply was larger than the memory that was reserved for it.
     #[error("a reply of {size} bytes exceeds the {limit} bytes reserved for it")]
-    TooLarge {
-        /// Frame size announced, bytes.
-        size: u32,
-        /// What was reserved, bytes.
-        limit: u32,
-    },
-    /// Closed by the peer or the network.
+    TooLarge { size: u32, limit: u32 },
+    /// The peer or the network closed the connection.
     #[error("connection lost: {0}")]
     Lost(String),
-    /// Closed by [`Command::Close`].
+    /// We closed the connection with [`Output::Close`].
     #[error("closed")]
     Closed,
 }
 
-/// How the text of a [`ConnError::Dial`] begins where TLS is the cause.
-const TLS_FAULT: &str = "TLS: ";
-/// How the text of a [`ConnError::Login`] begins where the protocol version is the cause.
-const OTHER_PROTOCOL: &str = "it speaks protocol ";
-
-impl ConnError {
-    /// The server accepts only protocols that this program does not speak.
-    pub(crate) fn unknown_protocol(address: &str, oldest: Protocol, newest: Protocol) -> ConnError {
+impl ConnFailure {
+    /// The failure for a server that accepts only the protocols from `oldest` to `newest`.
+    pub fn unknown_protocol(address: &str, oldest: Protocol, newest: Protocol) -> ConnFailure {
         let theirs =
             if oldest == newest { newest.to_string() } else { format!("{oldest} to {newest}") };
-        let (old, new) = (Dialect::V09.protocol(), Dialect::V010.protocol());
-        let why = format!(
-            "{OTHER_PROTOCOL}{theirs}, and this Tidegate speaks {old} (server 0.9) and {new} \
-             (server 0.10)"
+        let old = Dialect::V09.protocol();
+        let new = Dialect::V010.protocol();
+        let versions = format!(
+            "{theirs}, and this Tidegate speaks {old} (server 0.9) and {new} (server 0.10)"
         );
-        ConnError::Login { address: address.into(), why }
+        ConnFailure::UnknownProtocol { address: address.into(), versions }
     }
 
-    /// Whether it is a [`ConnError::unknown_protocol`].
-    pub(crate) fn is_unknown_protocol(&self) -> bool {
-        matches!(self, ConnError::Login { why, .. } if why.starts_with(OTHER_PROTOCOL))
+    /// Whether the server was reached, and will refuse again until somebody changes a setting.
+    pub fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            ConnFailure::Tls { .. }
+                | ConnFailure::Login { .. }
+                | ConnFailure::UnknownProtocol { .. }
+                | ConnFailure::UntestedServer { .. }
+        )
     }
 
-    /// Whether the server was reached and will refuse again until somebody changes something.
-    pub(crate) fn is_refusal(&self) -> bool {
-        matches!(self, ConnError::Login { .. } | ConnError::UntestedServer { .. }) || self.is_tls()
-    }
-
-    /// TLS failed in a way that the operator has to correct.
-    pub(crate) fn tls(address: &str, why: &str) -> ConnError {
-        ConnError::Dial { address: address.into(), why: format!("{TLS_FAULT}{why}") }
-    }
-
-    /// Whether it is a [`ConnError::tls`].
-    pub(crate) fn is_tls(&self) -> bool {
-        matches!(self, ConnError::Dial { why, .. } if why.starts_with(TLS_FAULT))
+    pub fn is_tls(&self) -> bool {
+        matches!(self, ConnFailure::Tls { .. })
     }
 
     /// Whether the connection ended without our closing it.
-    pub(crate) fn is_fault(&self) -> bool {
-        !matches!(self, ConnError::Closed | ConnError::TooLarge { .. })
+    pub fn is_fault(&self) -> bool {
+        !matches!(self, ConnFailure::Closed | ConnFailure::TooLarge { .. })
     }
 
-    /// Whether the server accepts no connections at all.
-    pub(crate) fn is_dial_failure(&self) -> bool {
-        matches!(self, ConnError::Dial { .. } | ConnError::Resolve { .. })
+    /// Whether the attempt failed before the server could answer a login.
+    pub fn is_dial_failure(&self) -> bool {
+        matches!(
+            self,
+            ConnFailure::Resolve { .. } | ConnFailure::Dial { .. } | ConnFailure::Tls { .. }
+        )
     }
 
-    /// The status reason. `unreachable` stands for every cause without a reason of its own.
-    pub(crate) fn reason(&self, unreachable: Reason) -> Reason {
+    /// The reason that status shows. `unreachable` stands for every cause without its own reason.
+    pub fn reason(&self, unreachable: Reason) -> Reason {
         match self {
-            _ if self.is_unknown_protocol() => reason::UNKNOWN_PROTOCOL,
-            ConnError::Login { .. } => reason::LOGIN_REFUSED,
-            ConnError::UntestedServer { .. } => reason::UNTESTED_SERVER,
-            _ if self.is_tls() => reason::CLUSTER_TLS_FAILED,
+            ConnFailure::Tls { .. } => reason::CLUSTER_TLS_FAILED,
+            ConnFailure::Login { .. } => reason::LOGIN_REFUSED,
+            ConnFailure::UnknownProtocol { .. } => reason::UNKNOWN_PROTOCOL,
+            ConnFailure::UntestedServer { .. } => reason::UNTESTED_SERVER,
             _ => unreachable,
         }
     }
-}
-
-/// From the control thread to a shard.
-#[derive(Debug)]
-pub enum FromControl {
-    /// The entries of a source's state file on this shard, sent before any feed is added. Every
-    /// save includes an entry until its feed runs here. An entry whose topic has left the plan is
-    /// kept until the next start.
-    Carry {
-        /// The source.
-        plan: Arc<MirrorPlan>,
-        /// Highest generation found in the source's files, see [`FeedSpec::generation`].
-        generation: u64,
-        /// The entries.
-        entries: Vec<FeedState>,
-    },
-    /// Start this mirror feed.
-    AddFeed(Box<FeedSpec>),
-    /// Start this capture.
-    AddCapture(Box<CaptureSpec>),
-    /// Abandon the batches that a capture cannot deliver, and reply [`ToControl::Abandoned`].
-    Abandon {
-        /// The capture.
-        feed: FeedId,
-        /// Returned with the reply.
-        order: u64,
-        /// The batches to abandon.
-        range: Abandon,
-    },
-    /// The reply to [`ToControl::EnsureDestination`].
-    DestinationReady {
-        /// The feed that made the request.
-        feed: FeedId,
-        /// Creation time of the destination topic, or why there is none.
-        result: Result<u64, String>,
-    },
-    /// The destination topic was deleted or replaced. Stop sending until it has been looked up
-    /// again, and reply [`ToControl::DestinationReleased`].
-    ReleaseDestination {
-        /// Which feed.
-        feed: FeedId,
-    },
-    /// The destination topic was deleted or replaced. Look it up before the next send.
-    LookAgain {
-        /// Which feed.
-        feed: FeedId,
-        /// The creation time of the current topic, or 0 if there is none.
-        created_at: u64,
-    },
-    /// The feed may use the daemon-wide slot for one oversized message.
-    LargeSlotGranted {
-        /// The feed that made the request.
-        feed: FeedId,
-    },
-    /// An operator paused or resumed a source. At the start, a pause precedes the source's feeds.
-    Pause {
-        /// Which source.
-        source: SourceKey,
-        /// True to pause, false to resume.
-        paused: bool,
-    },
-    /// Restart every feed of the source from its saved position, including stopped feeds.
-    Restart {
-        /// Which source.
-        source: SourceKey,
-    },
-    /// Drain to the barrier, save, and reply [`ToControl::Drained`].
-    Drain,
-}
-
-/// From a shard to the control thread.
-#[derive(Debug)]
-pub enum ToControl {
-    /// The destination topic is missing, and the policy is to create it again.
-    EnsureDestination {
-        /// Which feed.
-        feed: FeedId,
-    },
-    /// The feed's earlier sends may reach the server until `settle` has passed, but no later.
-    DestinationReleased {
-        /// Which feed.
-        feed: FeedId,
-        /// The creation time of the topic that the feed has a position in, if any.
-        began_in: Option<u64>,
-    },
-    /// A message needs more memory than this shard's share.
-    LargeSlotWanted {
-        /// Which feed.
-        feed: FeedId,
-    },
-    /// The slot is free again.
-    LargeSlotReleased {
-        /// Which feed.
-        feed: FeedId,
-    },
-    /// A log message.
-    Note {
-        /// The source that it concerns.
-        source: SourceKey,
-        /// An operator should investigate.
-        unusual: bool,
-        /// The message.
-        text: String,
-    },
-    /// The reply to [`FromControl::Abandon`], or to a request for a snapshot.
-    Abandoned {
-        /// The id of the admin command.
-        order: u64,
-        /// The abandoned batches, or the reason for the refusal.
-        answer: Answer,
-    },
-    /// Every feed of this shard has saved its position or abandoned the attempt.
-    Drained,
 }
 
 /// A mirror feed as the control thread hands it to its shard.

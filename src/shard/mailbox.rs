@@ -14,7 +14,8 @@ use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
-use super::event::{Input, ToControl};
+use super::admin_command::Answer;
+use super::event::Input;
 use super::pipeline::leaving::Removed;
 use super::routed::RoutedSpec;
 use super::snapshot::ShardStatus;
@@ -50,8 +51,29 @@ impl From<Input> for ShardCommand {
 }
 
 /// What a shard sends to the control thread.
+#[derive(Debug)]
 pub(crate) enum ShardMessage {
-    Pipeline(ToControl),
+    /// A mirror feed's destination topic is missing, and its policy is to create it again. The
+    /// control thread replies with [`Input::DestinationReady`].
+    EnsureDestination { feed: FeedId },
+    /// The reply to [`Input::ReleaseDestination`]. The feed's earlier sends may still reach the
+    /// server until the cluster's `settle` time has passed.
+    DestinationReleased {
+        feed: FeedId,
+        /// The creation time of the topic in which the feed has a position, if it has one.
+        began_in: Option<u64>,
+    },
+    /// The feed's next message needs more memory than this shard's budget. The control thread
+    /// replies with [`Input::OversizePermitGranted`] when no other feed holds the permit.
+    OversizePermitWanted { feed: FeedId },
+    /// The feed returns the oversize permit, or withdraws its request for it.
+    OversizePermitReleased { feed: FeedId },
+    /// A line for the log. It is a warning if `unusual` is set.
+    Note { source: SourceKey, unusual: bool, text: String },
+    /// The result of an operator's command: of [`Input::Abandon`] or of [`Input::Snapshot`].
+    CommandAnswered { order: u64, answer: Answer },
+    /// The reply to [`Input::Drain`]: every feed has saved its position or has given up trying.
+    Drained,
     /// Dropped when the mailbox is full.
     Status(Box<ShardStatus>),
     /// For the controller of a path.
@@ -67,6 +89,7 @@ pub(crate) enum ShardMessage {
 }
 
 /// A state file on its way through the control thread.
+#[derive(Debug)]
 pub(crate) struct SharedSave {
     pub source: SourceKey,
     pub generation: u64,

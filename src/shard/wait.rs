@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::event::{ConnError, ConnId, Failure, Ticket};
+use super::event::{ConnFailure, ConnId, Failure, Ticket};
 use crate::batch::TopicName;
 use crate::pacing::TcpRoundTrip;
 
@@ -60,7 +60,7 @@ pub(crate) enum ConnEvent {
     Capable(ConnId, Capabilities),
     Waited(WaitId, Waited),
     /// Precedes the refusal of a send or a poll whose partition's primary cannot be reached.
-    NoPrimary(Ticket, ConnError),
+    NoPrimary(Ticket, ConnFailure),
     /// The header of a long reply has arrived.
     ReplyBegun(Ticket),
     /// Precedes a reply on a connection that has just carried a long request.

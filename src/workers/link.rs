@@ -17,7 +17,7 @@ use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::driver::wake::Listener;
-use crate::shard::event::{Failure, RequestError};
+use crate::shard::event::{CallError, Failure};
 use crate::shard::mailbox::{ChannelSender, Inbox, WorkerHandle, mailbox};
 use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 
@@ -82,7 +82,8 @@ async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<Job>, port: 
         jobs.clear_bell();
         match jobs.take() {
             Some(Some(LinkRequest::Ask(request, limit))) => {
-                unsent = Some(event(link.ask_within(&request, limit).await.map(LinkAnswer::Reply)));
+                unsent =
+                    Some(event(link.request_within(&request, limit).await.map(LinkAnswer::Reply)));
             }
             Some(Some(LinkRequest::FirstSince(TopicName { stream, topic }, partition, time))) => {
                 let answer = link.call(&Call::FirstSince { stream, topic, partition, time }).await;
@@ -101,16 +102,16 @@ async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<Job>, port: 
     link.close().await;
 }
 
-fn event(result: Result<LinkAnswer, RequestError>) -> WorkerEvent {
+fn event(result: Result<LinkAnswer, CallError>) -> WorkerEvent {
     WorkerEvent::Link(Box::new(result.unwrap_or_else(failed)))
 }
 
-fn failed(error: RequestError) -> LinkAnswer {
+fn failed(error: CallError) -> LinkAnswer {
     let failure = match error {
-        RequestError::Unreachable(cause) => {
+        CallError::Unreachable(cause) => {
             return LinkAnswer::Failed(cause.reason(UPSTREAM_UNREACHABLE), cause.to_string());
         }
-        RequestError::Failed(failure) => failure,
+        CallError::Failed(failure) => failure,
     };
     let unreachable = |what| LinkAnswer::Failed(UPSTREAM_UNREACHABLE, format!("upstream {what}"));
     match failure {

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use crate::batch::FeedId;
 use crate::config::RoutedPlan;
-use crate::shard::event::Event;
+use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::routed::RoutedSpec;
 use crate::shard::wait::ConnEvent;
@@ -30,7 +30,7 @@ pub enum Owner {
 #[derive(Debug)]
 pub enum Due {
     /// An event for the running daemon.
-    News(Owner, Event),
+    News(Owner, Input),
     /// A routed source reaches this shard.
     AddRouted(u16, NewSource),
     /// An event of a connection reaches this shard.

@@ -16,7 +16,8 @@ use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
-use crate::shard::event::{ConnId, Event, Failure, FromControl, RequestError, Ticket, ToControl};
+use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::{SourceState, StateFiles, format};
@@ -95,7 +96,7 @@ impl Source {
         &mut self,
         world: &mut World,
         asked: Asked,
-        answer: Result<Answer, RequestError>,
+        answer: Result<Answer, CallError>,
         feeds: &impl Fn() -> Vec<FeedSnapshot>,
     ) {
         if let Err(trouble) = &answer {
@@ -212,7 +213,7 @@ impl Control {
         }
         for (shard, entries) in &source.saved.carried {
             let (plan, generation) = (source.plan.clone(), source.saved.generation);
-            let carry = FromControl::Carry { plan, generation, entries: entries.clone() };
+            let carry = Input::Carry { plan, generation, entries: entries.clone() };
             tell(world, *shard, carry);
         }
         let (now, seed) = (world.agenda.clock(), world.rng.u64(..));
@@ -245,7 +246,7 @@ impl Control {
 
     fn tell_pause(&mut self, world: &mut World, source: &SourceKey, paused: bool) {
         for shard in 0..self.shards {
-            tell(world, shard, FromControl::Pause { source: source.clone(), paused });
+            tell(world, shard, Input::Pause { source: source.clone(), paused });
         }
         let now = world.agenda.clock();
         for mirror in self.sources.iter_mut().filter(|mirror| mirror.plan.key == *source) {
@@ -257,7 +258,7 @@ impl Control {
     /// An operator wants the source to begin again.
     pub fn restart(&mut self, world: &mut World, source: &SourceKey) {
         for shard in 0..self.shards {
-            tell(world, shard, FromControl::Restart { source: source.clone() });
+            tell(world, shard, Input::Restart { source: source.clone() });
         }
         let now = world.agenda.clock();
         for mirror in self.sources.iter_mut().filter(|mirror| mirror.plan.key == *source) {
@@ -289,34 +290,35 @@ impl Control {
     }
 
     /// Handles a message from a shard.
-    pub fn letter(&mut self, world: &mut World, shard: u16, letter: ToControl) {
+    pub fn letter(&mut self, world: &mut World, shard: u16, letter: ShardMessage) {
         let now = world.agenda.clock();
         match letter {
-            ToControl::EnsureDestination { feed } => {
+            ShardMessage::EnsureDestination { feed } => {
                 self.with_machine(feed, |machine, topic| machine.ensure(now, topic, feed));
             }
-            ToControl::DestinationReleased { feed, began_in } => {
+            ShardMessage::DestinationReleased { feed, began_in } => {
                 self.with_machine(feed, |machine, topic| {
                     machine.released(now, topic, feed, began_in)
                 });
             }
-            ToControl::LargeSlotWanted { feed } => {
+            ShardMessage::OversizePermitWanted { feed } => {
                 let next = self.large.wanted(shard, feed);
                 grant(world, next);
             }
-            ToControl::LargeSlotReleased { feed } => {
+            ShardMessage::OversizePermitReleased { feed } => {
                 let next = self.large.released(shard, feed);
                 grant(world, next);
             }
-            ToControl::Drained => self.drained += 1,
-            ToControl::Note { source, text, .. } => {
+            ShardMessage::Drained => self.drained += 1,
+            ShardMessage::Note { source, text, .. } => {
                 world.exactly_once.iter_mut().for_each(|it| it.handle_note(&source, &text));
                 world.story.tell(|| format!("{source}: {text}"))
             }
-            ToControl::Abandoned { order, answer } => {
+            ShardMessage::CommandAnswered { order, answer } => {
                 world.story.tell(|| format!("order {order}: {answer:?}"));
                 world.answers.push((order, answer));
             }
+            other => panic!("the control thread hears {other:?}"),
         }
     }
 
@@ -334,32 +336,31 @@ impl Control {
         &mut self,
         world: &mut World,
         wires: &mut Wires,
-        (index, event): (usize, Event),
+        (index, event): (usize, Input),
         feeds: impl Fn() -> Vec<FeedSnapshot>,
     ) {
         let source = &mut self.sources[index];
         match event {
-            Event::Persisted { result, .. } => {
+            Input::Persisted { result, .. } => {
                 if result.is_ok() {
                     source.moved.remove(0);
                 }
                 return self.begin(world, index);
             }
-            Event::ConnUp { conn, .. } => source.lines[conn.0 as usize] = Line::Up,
-            Event::ConnDown { conn, cause } => {
+            Input::ConnUp { conn, .. } => source.lines[conn.0 as usize] = Line::Up,
+            Input::ConnDown { conn, cause } => {
                 let side = conn.0 as usize;
                 if std::mem::replace(&mut source.lines[side], Line::Down) == Line::Dialling {
                     for asked in std::mem::take(&mut source.unsent[side]) {
-                        let error = RequestError::Unreachable(cause.clone());
+                        let error = CallError::Unreachable(cause.clone());
                         source.handle_answer(world, asked, Err(error), &feeds);
                     }
                 }
             }
-            Event::Replied { ticket, result } => {
+            Input::Replied { ticket, result, .. } => {
                 let (side, asked) = source.in_flight.remove(&ticket).expect("a call");
                 source.wants_leader[side] |= matches!(result, Err(Failure::Refused(58)));
-                let answer = result.map(|reply| Wires::answer(world, index, ticket, reply));
-                source.handle_answer(world, asked, answer.map_err(RequestError::Failed), &feeds);
+                source.handle_answer(world, asked, result.map_err(CallError::Failed), &feeds);
             }
             other => panic!("the control thread hears {other:?}"),
         }
@@ -415,15 +416,13 @@ impl Control {
             Output::Add(feed) => self.add_feed(world, index, *feed),
             Output::Ready { feed, result } => {
                 let shard = self.homes[feed.0 as usize];
-                tell(world, shard, FromControl::DestinationReady { feed, result });
+                tell(world, shard, Input::DestinationReady { feed, result });
             }
             Output::Release { topic } => {
-                self.to_feeds(world, (index, topic), |feed| FromControl::ReleaseDestination {
-                    feed,
-                });
+                self.to_feeds(world, (index, topic), |feed| Input::ReleaseDestination { feed });
             }
             Output::LookAgain { topic, created_at } => {
-                self.to_feeds(world, (index, topic), |feed| FromControl::LookAgain {
+                self.to_feeds(world, (index, topic), |feed| Input::DestinationChanged {
                     feed,
                     created_at,
                 });
@@ -436,7 +435,7 @@ impl Control {
         &self,
         world: &mut World,
         (source, topic): (usize, usize),
-        message: impl Fn(FeedId) -> FromControl,
+        message: impl Fn(FeedId) -> Input,
     ) {
         // In the order of their ids.
         let mut feeds: Vec<_> = self.sources[source].feeds.of_topic(topic).collect();
@@ -462,7 +461,7 @@ impl Control {
         if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
-        tell(world, shard, FromControl::AddFeed(Box::new(spec)));
+        tell(world, shard, Input::AddFeed(Box::new(spec)));
     }
 
     /// Sends the waiting calls, over a new connection if there is none. A connection that has to
@@ -503,12 +502,12 @@ impl Control {
 }
 
 /// Sends a message to a shard.
-pub fn tell(world: &mut World, shard: u16, letter: FromControl) {
-    world.agenda.later(0, Due::News(Owner::Shard(shard), Event::Control(letter)));
+pub fn tell(world: &mut World, shard: u16, letter: Input) {
+    world.agenda.later(0, Due::News(Owner::Shard(shard), letter));
 }
 
 fn grant(world: &mut World, next: Option<(u16, FeedId)>) {
     if let Some((shard, feed)) = next {
-        tell(world, shard, FromControl::LargeSlotGranted { feed });
+        tell(world, shard, Input::OversizePermitGranted { feed });
     }
 }

@@ -10,7 +10,8 @@ use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::driver::queue::EventQueue;
-use crate::shard::event::{Command, Event, Failure, FromControl, Input, Output, ToControl};
+use crate::shard::event::{Failure, Input, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::snapshot::FeedSnapshot;
 
@@ -51,7 +52,7 @@ pub struct Daemon {
     paths: PathControllers,
     pub wires: Wires,
     /// For the sync of consumer offsets, which takes them.
-    pub offset_events: Vec<Event>,
+    pub offset_events: Vec<Input>,
     /// What sources have sent to their workers. The model of each worker takes its own.
     pub worker_requests: Vec<WorkerRequest>,
 }
@@ -101,7 +102,7 @@ impl Daemon {
     pub fn drain(&mut self, world: &mut World) {
         self.control.is_draining = true;
         for shard in 0..self.shards.len() {
-            tell(world, u16::try_from(shard).expect("few shards"), FromControl::Drain);
+            tell(world, u16::try_from(shard).expect("few shards"), Input::Drain);
         }
     }
 
@@ -127,10 +128,10 @@ impl Daemon {
     pub fn happen(&mut self, world: &mut World, due: Due) {
         match due {
             Due::News(Owner::Shard(shard), event) => {
-                if let Event::Replied { ticket, result } = &event {
+                if let Input::Replied { ticket, result, .. } = &event {
                     world.blame.answered((shard, *ticket), result);
                 }
-                self.shards[usize::from(shard)].push(world, Input::Event(event));
+                self.shards[usize::from(shard)].push(world, event);
             }
             Due::News(Owner::Control(source), event) => {
                 let (shards, clock) = (&self.shards, world.agenda.clock());
@@ -193,14 +194,11 @@ impl Daemon {
 
     fn perform(&mut self, world: &mut World, number: u16, output: Output) {
         let shard = &mut self.shards[usize::from(number)];
+        shard.memory.output(&output);
         match output {
-            Output::Command(command) => {
-                shard.memory.command(&command);
-                self.execute(world, number, command);
-            }
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
-            Output::Scan(_) | Output::IdlePing(..) => {}
-            Output::Transfers(transfers) => {
+            Output::ScanPolls(_) | Output::IdlePing(..) => {}
+            Output::ToControl(ShardMessage::Transfers(transfers)) => {
                 let (path, report) = *transfers;
                 let now = world.agenda.clock().mono;
                 let grants = self.paths.handle_report(now, number, &path, report);
@@ -211,39 +209,40 @@ impl Daemon {
                 let again = shard.remover.reload(removed, number, world).into_iter();
                 again.filter(|_| !self.control.is_draining).for_each(|it| shard.push(world, it));
             }
-            Output::Released(feed) => {
+            Output::ToControl(ShardMessage::Released(feed)) => {
                 let again = shard.remover.released(feed, &shard.pipeline, world.agenda.clock());
                 match again.filter(|_| !self.control.is_draining) {
-                    Some(Again::Mirror(message)) => shard.push(world, Input::control(message)),
+                    Some(Again::Mirror(message)) => shard.push(world, message),
                     Some(Again::Routed(source)) => shard.add_routed(source),
                     None => {}
                 }
             }
+            other => self.execute(world, number, other),
         }
     }
 
-    fn execute(&mut self, world: &mut World, shard: u16, command: Command) {
+    fn execute(&mut self, world: &mut World, shard: u16, command: Output) {
         let owner = Owner::Shard(shard);
         match &command {
-            Command::Request { request: Request::Topics { .. }, .. } => world.lists += 1,
-            Command::Control(ToControl::LargeSlotWanted { .. }) => world.slots += 1,
+            Output::Request { request: Request::Topics { .. }, .. } => world.lists += 1,
+            Output::ToControl(ShardMessage::OversizePermitWanted { .. }) => world.slots += 1,
             _ => {}
         }
         match command {
-            Command::Connect { conn, cluster, node } => {
+            Output::Connect { conn, cluster, node } => {
                 let plan = self.plan.clone();
                 let number = world.cluster(&cluster);
                 let cluster = &plan.clusters[&cluster];
                 self.wires.connect(world, (owner, conn), (number, cluster), node.as_deref());
             }
-            Command::Close { conn } => self.wires.close(world, owner, conn),
-            Command::Request { ticket, request, .. }
+            Output::Close { conn } => self.wires.close(world, owner, conn),
+            Output::Request { ticket, request, .. }
                 if world.policies.is_some() && Policies::refuses(&request) =>
             {
                 let result = Err(Failure::Refused(policies::REFUSAL));
-                world.agenda.later(0, Due::News(owner, Event::Replied { ticket, result }));
+                world.agenda.later(0, Due::News(owner, Input::replied(ticket, result)));
             }
-            Command::Request { conn, ticket, request, reply_limit, timeout } => {
+            Output::Request { conn, ticket, request, reply_limit, timeout } => {
                 // Another node refuses the send, and the end is read again.
                 if self.wires.leads(world, owner, conn) {
                     self.check_send(world, shard, &request);
@@ -252,23 +251,24 @@ impl Daemon {
                 let (to, what) = ((owner, conn), (ticket, &request));
                 self.wires.request(world, to, what, reply_limit, timeout);
             }
-            Command::Persist { source, generation, image } => {
+            Output::Persist { source, generation, image } => {
                 let file = (source, shard, generation);
                 world.disk.save(&mut world.agenda, owner, file, image);
             }
-            Command::Pg { conn, command } => {
+            Output::Pg { conn, command } => {
                 let (agenda, client) = (&mut world.agenda, (shard, conn));
                 match world.table.as_mut().filter(|table| table.serves(client, &command)) {
                     Some(table) => table.command(agenda, client, command),
                     None => world.postgres.command(agenda, client, command),
                 }
             }
-            Command::Spill { feed, op } => {
+            Output::Spill { feed, op } => {
                 let result = self.shards[usize::from(shard)].spill(feed, op);
-                let spilled = Event::Spilled { feed, result: Ok(result) };
+                let spilled = Input::Spilled { feed, result: Ok(result) };
                 world.agenda.later(1, Due::News(owner, spilled));
             }
-            Command::Control(letter) => self.control.letter(world, shard, letter),
+            Output::ToControl(letter) => self.control.letter(world, shard, letter),
+            other => unreachable!("`perform` handles {other:?}"),
         }
     }
 }

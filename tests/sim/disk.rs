@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::{SourceKey, TopicName};
-use crate::shard::event::Event;
+use crate::shard::event::Input;
 use crate::statefile::format::{LATEST, decode_up_to};
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
@@ -72,7 +72,7 @@ impl Disk {
         }
     }
 
-    /// Begins a save; it ends as [`Event::Persisted`].
+    /// Begins a save; it ends as [`Input::Persisted`].
     pub fn save(
         &mut self,
         agenda: &mut Agenda,
@@ -126,7 +126,7 @@ impl Disk {
             let before = before.map_or(0, |state| state.generation);
             assert!(generation > before, "I4: generation {generation} after {before}");
         }
-        agenda.later(0, Due::News(owner, Event::Persisted { source, generation, result }));
+        agenda.later(0, Due::News(owner, Input::Persisted { source, generation, result }));
         None
     }
 

@@ -2,7 +2,8 @@
 
 use crate::batch::FeedId;
 use crate::iggy_wire::Request;
-use crate::shard::event::{Command, ConnId, Event, FromControl, Input, Ticket, ToControl};
+use crate::shard::event::{ConnId, Input, Output, Ticket};
+use crate::shard::mailbox::ShardMessage;
 
 use crate::sim::scenario::STREAM;
 
@@ -19,9 +20,9 @@ impl Memory {
         self.asked.iter().map(|(.., bytes)| bytes).sum()
     }
 
-    pub fn command(&mut self, command: &Command) {
-        match command {
-            Command::Request { conn, ticket, request, reply_limit, .. } => {
+    pub fn output(&mut self, output: &Output) {
+        match output {
+            Output::Request { conn, ticket, request, reply_limit, .. } => {
                 let (stream, bytes) = match request {
                     Request::Send { stream, record, .. } => (stream, record.blob().len() as u64),
                     Request::Poll { stream, .. }
@@ -33,7 +34,7 @@ impl Memory {
                     self.asked.push((*conn, *ticket, bytes));
                 }
             }
-            Command::Control(ToControl::LargeSlotReleased { feed }) => {
+            Output::ToControl(ShardMessage::OversizePermitReleased { feed }) => {
                 self.slot.take_if(|holder| holder == feed);
             }
             _ => {}
@@ -41,11 +42,10 @@ impl Memory {
     }
 
     pub fn input(&mut self, input: &Input) {
-        let Input::Event(event) = input else { return };
-        match event {
-            Event::Replied { ticket, .. } => self.asked.retain(|(_, asked, _)| asked != ticket),
-            Event::ConnDown { conn, .. } => self.asked.retain(|(over, ..)| over != conn),
-            Event::Control(FromControl::LargeSlotGranted { feed }) => self.slot = Some(*feed),
+        match input {
+            Input::Replied { ticket, .. } => self.asked.retain(|(_, asked, _)| asked != ticket),
+            Input::ConnDown { conn, .. } => self.asked.retain(|(over, ..)| over != conn),
+            Input::OversizePermitGranted { feed } => self.slot = Some(*feed),
             _ => {}
         }
     }

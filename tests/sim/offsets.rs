@@ -14,7 +14,7 @@ use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::control::offsets::{Copies, Rounds, SyncScope};
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
-use crate::shard::event::{ConnId, Event, Failure, RequestError, Ticket};
+use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::snapshot::FeedSnapshot;
 use crate::time::Now;
 
@@ -102,7 +102,7 @@ impl Task {
             }
         }
         for event in std::mem::take(&mut daemon.offset_events) {
-            self.handle_event(world, daemon, event);
+            self.handle_event(world, event);
         }
         self.sleeps.retain(|(until, _)| *until > now.mono.0);
         shared.now.set(now);
@@ -150,29 +150,28 @@ impl Task {
         }
     }
 
-    fn handle_event(&mut self, world: &mut World, daemon: &mut Daemon, event: Event) {
+    fn handle_event(&mut self, world: &mut World, event: Input) {
         match event {
-            Event::ConnUp { conn, .. } => {
+            Input::ConnUp { conn, .. } => {
                 let connection = &mut self.connections[conn.0 as usize];
                 connection.is_up = true;
                 connection.is_dialling = false;
             }
-            Event::ConnDown { conn, cause } => {
+            Input::ConnDown { conn, cause } => {
                 let connection = &mut self.connections[conn.0 as usize];
                 connection.is_up = false;
                 if std::mem::take(&mut connection.is_dialling) {
                     for queued in connection.unsent.drain(..) {
-                        queued.answer(Err(RequestError::Unreachable(cause.clone())));
+                        queued.answer(Err(CallError::Unreachable(cause.clone())));
                     }
                 }
             }
-            Event::Replied { ticket, result } => {
+            Input::Replied { ticket, result: answer, .. } => {
                 let (side, queued) = self.in_flight.remove(&ticket).expect("a call");
-                let answer = result.map(|_| daemon.wires.take_answer(ticket));
                 world.story.tell(|| format!("offsets: {side} {:?}: {answer:?}", queued.call));
                 self.connections[side].wants_leader |= matches!(answer, Err(Failure::Refused(58)))
                     && !matches!(queued.call, Call::StoreOffset { .. });
-                queued.answer(answer.map_err(RequestError::Failed));
+                queued.answer(answer.map_err(CallError::Failed));
             }
             other => panic!("the offset sync hears {other:?}"),
         }

@@ -7,7 +7,7 @@ use crate::batch::TopicName;
 use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::iggy_wire::record::encode_header;
 use crate::iggy_wire::{Record, Request, Verify, record};
-use crate::shard::event::{Event, FromControl, Input};
+use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
 
 use crate::sim::REGRESSIONS;
@@ -44,7 +44,7 @@ impl Policies {
 
     /// What the control thread sends before this input, if it adds a mirror feed.
     pub fn introduce(&self, input: &Input) -> Vec<Input> {
-        let Input::Event(Event::Control(FromControl::AddFeed(spec))) = input else {
+        let Input::AddFeed(spec) = input else {
             return Vec::new();
         };
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());

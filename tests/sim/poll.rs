@@ -11,7 +11,7 @@ use crate::pg_wire::data_row::{Values, put_value};
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Notice, ServerError};
-use crate::shard::event::Event;
+use crate::shard::event::Input;
 
 use crate::sim::agenda::{Agenda, Due, Owner};
 use crate::sim::scenario::WEST;
@@ -134,7 +134,7 @@ impl Table {
         if matches!(event, PgEvent::Down(_)) {
             self.sessions.remove(&client);
         }
-        agenda.later(1, Due::News(Owner::Shard(client.0), Event::Pg { conn: client.1, event }));
+        agenda.later(1, Due::News(Owner::Shard(client.0), Input::Pg { conn: client.1, event }));
     }
 
     fn is_unlucky(&mut self) -> bool {

@@ -14,7 +14,7 @@ use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
 use crate::pg_wire::{Lsn, ServerError};
-use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
 
 use self::log::Log;
 pub use self::log::{Change, FULL, Fate, Op, TABLES, Table};
@@ -218,7 +218,7 @@ impl Postgres {
         }
         let now = agenda.now();
         session.busy_until = session.busy_until.max(now + self.rng.u64(0..=2));
-        let news = Agendum::News(Owner::Shard(shard), Event::Pg { conn, event });
+        let news = Agendum::News(Owner::Shard(shard), Input::Pg { conn, event });
         agenda.later(session.busy_until - now, news);
     }
 

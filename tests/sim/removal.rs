@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::batch::FeedId;
 use crate::config::{MirrorPlan, RoutedPlan};
 use crate::control::saved::SavedRouted;
-use crate::shard::event::{Event, FeedSpec, FromControl, Input};
+use crate::shard::event::{FeedSpec, Input};
 use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::leaving::Removed;
 use crate::time::Now;
@@ -45,8 +45,25 @@ pub struct Remover {
 }
 
 pub enum Again {
-    Mirror(FromControl),
+    Mirror(Input),
     Routed(NewSource),
+}
+
+/// Whether the input may add a feed, or belongs to a sequence that does.
+fn is_from_control(input: &Input) -> bool {
+    matches!(
+        input,
+        Input::Carry { .. }
+            | Input::AddFeed(_)
+            | Input::Abandon { .. }
+            | Input::DestinationReady { .. }
+            | Input::ReleaseDestination { .. }
+            | Input::DestinationChanged { .. }
+            | Input::OversizePermitGranted { .. }
+            | Input::Pause { .. }
+            | Input::Restart { .. }
+            | Input::Drain
+    )
 }
 
 impl Remover {
@@ -59,7 +76,7 @@ impl Remover {
         if REMOVED.get().is_none() && RELOADED.get().is_none() {
             return;
         }
-        let is_adding = inputs.iter().any(|it| matches!(it, Input::Event(Event::Control(_))));
+        let is_adding = inputs.iter().any(is_from_control);
         let is_idle = !is_adding && self.leaving.is_none() && self.reloading.is_none();
         let is_due = is_idle && self.removals < MOST && rng.u8(0..40) == 0;
         if is_due && RELOADED.get().is_some() {
@@ -75,7 +92,7 @@ impl Remover {
             self.removals += 1;
         }
         for input in inputs {
-            if let Input::Event(Event::Control(FromControl::AddFeed(spec))) = input {
+            if let Input::AddFeed(spec) = input {
                 self.feeds.push((**spec).clone());
             }
         }
@@ -93,12 +110,9 @@ impl Remover {
         let (generation, entries) = (generation.unwrap_or(0), entries.unwrap_or_default());
         let paused = world.paused.contains(&source);
         let specs = self.feeds.extract_if(.., |spec| spec.plan.key == source);
-        let feeds: Vec<_> = specs.map(|spec| FromControl::AddFeed(Box::new(spec))).collect();
-        let first = [
-            FromControl::Pause { source, paused },
-            FromControl::Carry { plan, generation, entries },
-        ];
-        first.into_iter().chain(feeds).map(Input::control).collect()
+        let feeds: Vec<_> = specs.map(|spec| Input::AddFeed(Box::new(spec))).collect();
+        let first = [Input::Pause { source, paused }, Input::Carry { plan, generation, entries }];
+        first.into_iter().chain(feeds).collect()
     }
 
     /// What adds the feed again, once it is gone.
@@ -109,7 +123,7 @@ impl Remover {
         let [feeds, captures] = REMOVED.get()?;
         if let Some(spec) = self.feeds.extract_if(.., |spec| spec.id == id).next() {
             REMOVED.set(Some([feeds + 1, captures]));
-            return Some(Again::Mirror(FromControl::AddFeed(Box::new(spec))));
+            return Some(Again::Mirror(Input::AddFeed(Box::new(spec))));
         }
         let (_, plan, accept_gap) = self.routed.extract_if(.., |it| it.0 == id).next()?;
         let entry = shard.carried_routed(&plan.delivery.key).first().cloned();

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::frame::{HeaderBytes, OP_SEND};
-use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::session::Outgoing;
-use crate::iggy_wire::{Reply, Request, SendTo};
+use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
 use crate::shard::client::{
     Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
 };
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::sim::agenda::{Due as Agendum, Owner};
 use crate::sim::cluster::{self, Cluster, inbound};
@@ -81,8 +81,6 @@ pub struct Wires {
     links: BTreeMap<u64, Link>,
     memories: Vec<((Owner, usize), Memory)>,
     last: u64,
-    /// To the calls of the offset sync. An answer outlives the connection, as its event does.
-    answers: BTreeMap<Ticket, Answer>,
 }
 
 impl Wires {
@@ -133,7 +131,7 @@ impl Wires {
         timeout: Duration,
     ) {
         let Some(number) = self.find(owner, conn) else {
-            let lost = Event::Replied { ticket, result: Err(Failure::Lost) };
+            let lost = Input::replied(ticket, Err(Failure::Lost));
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         let sending = Sending::of(request);
@@ -145,11 +143,6 @@ impl Wires {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
             link.client.request(now(world), (ticket, request), limit, timeout);
         });
-    }
-
-    /// The answer that follows a reply to the offset sync.
-    pub fn take_answer(&mut self, ticket: Ticket) -> Answer {
-        self.answers.remove(&ticket).expect("a reply has its answer")
     }
 
     /// Starts or cancels a wait of a shard.
@@ -166,7 +159,7 @@ impl Wires {
         }
     }
 
-    /// Sends a call. [`Wires::answer`] or [`Wires::take_answer`] completes its reply.
+    /// Sends a call. Its answer is an event.
     pub fn ask(
         &mut self,
         world: &mut World,
@@ -176,16 +169,12 @@ impl Wires {
         timeout: Duration,
     ) {
         let Some(number) = self.find(owner, conn) else {
-            let lost = Event::Replied { ticket, result: Err(Failure::Lost) };
+            let lost = Input::replied(ticket, Err(Failure::Lost));
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         self.drive(world, number, |link, world| {
             link.client.call(now(world), (ticket, call), limit, timeout);
         });
-    }
-
-    pub fn answer(world: &mut World, source: usize, ticket: Ticket, reply: Reply) -> Answer {
-        world.call_answers.remove(&(source, ticket)).unwrap_or(Answer::Plain(reply))
     }
 
     /// Takes what a cluster does on its transports without a request. A mute one loses it.
@@ -215,7 +204,7 @@ impl Wires {
             Due::Dial { link, socket, address, why } => self.drive(world, link, |link, world| {
                 if !matches!(link.sockets.get(&socket), Some(Some(Socket { is_open: true, .. }))) {
                     let (address, why) = (address.to_string(), why.to_owned());
-                    link.end(world, socket, ConnError::Dial { address, why });
+                    link.end(world, socket, ConnFailure::Dial { address, why });
                 }
             }),
         }
@@ -235,7 +224,7 @@ impl Wires {
             lost.extend(there.map(|(socket, _)| (link.number, socket)));
         }
         for (number, socket) in lost {
-            let cause = ConnError::Lost("cut".into());
+            let cause = ConnFailure::Lost("cut".into());
             self.drive(world, number, |link, world| link.end(world, socket, cause));
         }
     }
@@ -267,11 +256,6 @@ impl Wires {
         let Some(link) = self.links.get_mut(&number) else { return };
         act(link, world);
         while let Some(output) = link.client.poll_output() {
-            if link.owner == Owner::Offsets
-                && let Output::Event(Event::Replied { ticket, result: Ok(reply) }) = &output
-            {
-                self.answers.insert(*ticket, link.client.take_answer(*ticket, Reply::clone(reply)));
-            }
             link.perform(world, output);
         }
         let due = link.client.poll_timeout();
@@ -297,16 +281,10 @@ impl Link {
                 self.client.handle_written(now(world), socket, number, true);
                 self.submit(world, socket, &frame);
             }
-            Output::Reset { socket } => self.end(world, socket, ConnError::Closed),
+            Output::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
             Output::Event(event) => {
-                if let Event::Replied { ticket, .. } = &event {
+                if let Input::Replied { ticket, .. } = &event {
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
-                }
-                if let (Owner::Control(source), Event::Replied { ticket, result: Ok(reply) }) =
-                    (self.owner, &event)
-                {
-                    let answer = self.client.take_answer(*ticket, reply.clone());
-                    world.call_answers.insert((source, *ticket), answer);
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }
@@ -343,7 +321,7 @@ impl Link {
         let Some(Some(Socket { transport, .. })) = self.sockets.get(&socket) else { return };
         let Cluster { mute, send_limit, .. } = world.clusters[self.cluster];
         if exceeds(outgoing, send_limit) {
-            return self.end(world, socket, ConnError::Lost("frame too large".into()));
+            return self.end(world, socket, ConnFailure::Lost("frame too large".into()));
         }
         if !mute {
             let frame = inbound(outgoing);
@@ -367,12 +345,12 @@ impl Link {
                 }
                 Effect::Reply(_, How::Hold) => {}
                 Effect::Reply(_, How::Cut(_)) | Effect::Close => {
-                    return self.end(world, socket, ConnError::Lost("closed by peer".into()));
+                    return self.end(world, socket, ConnFailure::Lost("closed by peer".into()));
                 }
                 Effect::LateAppend(after, late) => {
                     let late = cluster::Due::Late { cluster, late };
                     world.agenda.later(millis(after), Agendum::Cluster(late));
-                    return self.end(world, socket, ConnError::Lost("closed by peer".into()));
+                    return self.end(world, socket, ConnFailure::Lost("closed by peer".into()));
                 }
             }
         }
@@ -405,7 +383,7 @@ impl Link {
         }
     }
 
-    fn end(&mut self, world: &mut World, id: SocketId, cause: ConnError) {
+    fn end(&mut self, world: &mut World, id: SocketId, cause: ConnFailure) {
         let Some(socket) = self.sockets.remove(&id) else { return };
         if let Some(socket) = socket {
             world.clusters[self.cluster].core.disconnect(socket.transport);

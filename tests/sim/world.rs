@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::{SourceKey, TopicName};
-use crate::iggy_wire::management;
 use crate::loopback::core::Core;
 use crate::shard::admin_command::Answer;
 use crate::statefile::control::ControlState;
@@ -37,8 +36,6 @@ pub struct World {
     pub paused: BTreeSet<SourceKey>,
     /// The control file of each mirror.
     pub controls: BTreeMap<SourceKey, ControlState>,
-    /// The answer to each provisioner's last call, until it takes the event.
-    pub call_answers: BTreeMap<(usize, crate::shard::event::Ticket), management::Answer>,
     /// The daemon is started with `--accept-gap`.
     pub accept_gap: bool,
     pub story: Story,
@@ -74,7 +71,6 @@ impl World {
             exactly_once: None,
             paused: BTreeSet::new(),
             controls: BTreeMap::new(),
-            call_answers: BTreeMap::new(),
             accept_gap: false,
             lists: 0,
             slots: 0,

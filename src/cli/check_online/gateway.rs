@@ -17,7 +17,7 @@ use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
-use crate::shard::event::{ConnError, RequestError};
+use crate::shard::event::{CallError, ConnFailure};
 use crate::status::bottleneck::LONG_PATH;
 
 /// The findings about a cluster that has accepted a login over a path with this round trip.
@@ -93,7 +93,7 @@ fn resolver_for(cluster: &ClusterPlan, access: AccessPlan) -> io::Result<Rc<Reso
 async fn nodes_of(cluster: &Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Vec<Arc<str>> {
     let mut nodes = Vec::from_iter(cluster.addresses.iter().map(|node| Arc::from(node.as_str())));
     let mut link = Link::new(cluster.clone(), resolver);
-    if let Ok(Reply::Cluster(roster)) = link.ask(&Request::ClusterMetadata).await
+    if let Ok(Reply::Cluster(roster)) = link.request(&Request::ClusterMetadata).await
         && roster.len() > 1
     {
         for advertised in roster.iter().filter_map(|node| address_of(node, link.place()?)) {
@@ -106,13 +106,13 @@ async fn nodes_of(cluster: &Arc<ClusterPlan>, resolver: Rc<Resolver>) -> Vec<Arc
     nodes
 }
 
-async fn log_in(mut link: Link) -> Result<(), ConnError> {
-    let answer = link.ask(&Request::Ping).await;
+async fn log_in(mut link: Link) -> Result<(), ConnFailure> {
+    let answer = link.request(&Request::Ping).await;
     link.close().await;
     match answer {
-        Err(RequestError::Unreachable(error)) => Err(error),
+        Err(CallError::Unreachable(error)) => Err(error),
         // The login has passed the gateway, whatever the node says to the ping.
-        Err(RequestError::Failed(_)) | Ok(_) => Ok(()),
+        Err(CallError::Failed(_)) | Ok(_) => Ok(()),
     }
 }
 

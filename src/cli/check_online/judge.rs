@@ -14,7 +14,7 @@ use crate::config::{
 use crate::control::provision::options::options_for;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{ServerError, TopicInfo};
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 use crate::shard::mirror::stop::divergence_reason;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Doubt};
@@ -58,34 +58,39 @@ pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn is_passed_over(error: &ConnError) -> bool {
-    !matches!(error, ConnError::Login { .. } | ConnError::UntestedServer { .. })
+fn is_passed_over(error: &ConnFailure) -> bool {
+    !matches!(
+        error,
+        ConnFailure::Login { .. }
+            | ConnFailure::UnknownProtocol { .. }
+            | ConnFailure::UntestedServer { .. }
+    )
 }
 
-fn unusable(subject: &str, error: &ConnError) -> Finding {
+fn unusable(subject: &str, error: &ConnFailure) -> Finding {
     let (expected, advice) = match error {
-        ConnError::Resolve { .. } => (
+        ConnFailure::Resolve { .. } => (
             "a name that this machine can resolve",
             "correct the address, or the machine's name service",
         ),
-        _ if error.is_tls() => (
+        ConnFailure::Tls { .. } => (
             "the same choice of TLS on both sides, and a certificate that is trusted",
             "change what is named here, on the server or in the cluster's tls table",
         ),
-        _ if error.is_unknown_protocol() => (
+        ConnFailure::UnknownProtocol { .. } => (
             "a server of version 0.9.x or 0.10.x",
             "run such a server, or a release of Tidegate that speaks the server's protocol",
         ),
-        ConnError::Login { .. } => (
+        ConnFailure::Login { .. } => (
             "a login that is accepted",
             "correct username and password, or token, or the user on the server",
         ),
-        ConnError::UntestedServer { .. } => (
+        ConnFailure::UntestedServer { .. } => (
             "version 0.9.x or 0.10.x",
             "run such a server, or set allow_untested_server = true after reading its release \
              notes",
         ),
-        ConnError::Protocol(_) | ConnError::Evicted(_) => (
+        ConnFailure::Protocol(_) | ConnFailure::Evicted(_) => (
             "an Iggy server that speaks this protocol on its TCP port",
             "see whether the address is that of Iggy's TCP listener, not HTTP or QUIC",
         ),

@@ -22,7 +22,7 @@ use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::setup::RowMoves;
 use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
-use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::{CaptureState, FeedState};
 
@@ -56,7 +56,7 @@ pub(super) struct Survey {
 pub(super) struct Answers {
     /// Each address with its connection error, if any, in the order in which a daemon tries them.
     /// The advertised addresses with which TLS fails follow.
-    pub addresses: Vec<(String, Option<ConnError>)>,
+    pub addresses: Vec<(String, Option<ConnFailure>)>,
     /// Names and addresses of its nodes.
     pub nodes: BTreeSet<(String, String, u16)>,
     /// Creation times of its streams.
@@ -225,10 +225,10 @@ async fn ask_cluster(
     let mut usable = None;
     for (address, (client, answer)) in cluster.addresses.iter().zip(dials.await) {
         let error = match answer {
-            Err(RequestError::Unreachable(error)) => Some(error),
-            Err(RequestError::Failed(failure)) => {
+            Err(CallError::Unreachable(error)) => Some(error),
+            Err(CallError::Failed(failure)) => {
                 let why = format!("logged in, but a ping failed: {}", words(&failure));
-                Some(ConnError::Dial { address: address.clone(), why })
+                Some(ConnFailure::Dial { address: address.clone(), why })
             }
             Ok(_) => None,
         };
@@ -256,7 +256,7 @@ async fn ask_cluster(
 async fn untrusted_nodes(
     client: &AdminClient,
     cluster: &ClusterPlan,
-) -> Vec<(String, Option<ConnError>)> {
+) -> Vec<(String, Option<ConnFailure>)> {
     let roster = match client.ask(Request::ClusterMetadata).await {
         Ok(Reply::Cluster(roster)) if roster.len() > 1 => roster,
         _ => return Vec::new(),
@@ -266,7 +266,7 @@ async fn untrusted_nodes(
     advertised.retain(|address| !cluster.addresses.iter().any(|known| **known == **address));
     let untrusted = side_by_side(advertised, async |address| {
         match client.node_link(&address).call(&Call::Plain(Request::Ping)).await {
-            Err(RequestError::Unreachable(error)) if error.is_tls() => {
+            Err(CallError::Unreachable(error)) if error.is_tls() => {
                 Some((address.to_string(), Some(error)))
             }
             _ => None,

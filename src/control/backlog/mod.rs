@@ -17,7 +17,7 @@ use super::provision::Unstarted;
 use crate::batch::{FeedId, TopicName};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::driver::link::Link;
-use crate::shard::event::{Failure, RequestError};
+use crate::shard::event::{CallError, Failure};
 use crate::shard::pipeline::conns::look_up;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -140,7 +140,7 @@ impl Backlogs {
         Some(probe)
     }
 
-    fn handle_answer(&mut self, probe: Probe, answer: Result<Reply, RequestError>) {
+    fn handle_answer(&mut self, probe: Probe, answer: Result<Reply, CallError>) {
         match (probe, answer) {
             (Probe::Topic(name), Ok(Reply::Topic(info))) => {
                 self.unstarted.handle_lookup(&name, info.as_ref());
@@ -178,7 +178,7 @@ fn sample_of(feed: &FeedSnapshot) -> Sample {
 }
 
 /// `None` if the poll is to be repeated.
-fn oldest_of(position: u64, answer: Result<Reply, RequestError>) -> Option<Oldest> {
+fn oldest_of(position: u64, answer: Result<Reply, CallError>) -> Option<Oldest> {
     match answer {
         Ok(Reply::Polled(polled)) => {
             let first = polled.scan(Verify::FramingOnly).ok()?.first().map(Record::first_offset);
@@ -187,7 +187,7 @@ fn oldest_of(position: u64, answer: Result<Reply, RequestError>) -> Option<Oldes
             let appended_at = polled.first_appended_at().map(UnixMicros);
             is_loaded.then_some(Oldest { position, appended_at, is_gone: first != Some(position) })
         }
-        Err(RequestError::Failed(Failure::TooLarge { .. })) => {
+        Err(CallError::Failed(Failure::TooLarge { .. })) => {
             Some(Oldest { position, appended_at: None, is_gone: false })
         }
         _ => None,
@@ -211,9 +211,9 @@ pub(super) async fn measure(
             count: 1,
         },
     };
-    let answer = upstream.ask_within(&request, REPLY_LIMIT).await;
+    let answer = upstream.request_within(&request, REPLY_LIMIT).await;
     let mut backlogs = backlogs.borrow_mut();
-    if matches!(answer, Err(RequestError::Unreachable(_))) {
+    if matches!(answer, Err(CallError::Unreachable(_))) {
         // The feeds and the provisioner report the cause.
         backlogs.due.clear();
     }

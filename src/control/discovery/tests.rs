@@ -54,7 +54,7 @@ impl Upstream {
             for (_, queued) in calls {
                 let Call::Plain(request) = &queued.call else { panic!("{:?}", queued.call) };
                 let reply = self.answer(request);
-                queued.answer(reply.map(Answer::Plain));
+                queued.answer(reply.map(Answer::Plain).map_err(Into::into));
             }
         })
     }

@@ -14,7 +14,7 @@ use crate::ingest::postgres::errors::disconnected;
 use crate::ingest::source::SourceError;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::pg::link::PgLink;
-use crate::shard::event::RequestError;
+use crate::shard::event::CallError;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -92,9 +92,9 @@ impl Probe {
     async fn log_in(&self, control: &Control) -> Result<(), Failure> {
         for (cluster, silent) in &self.clusters {
             let mut link = Link::new(cluster.clone(), control.resolver.clone());
-            let answer = link.ask(&Request::Ping).await;
+            let answer = link.request(&Request::Ping).await;
             link.close().await;
-            if let Err(RequestError::Unreachable(error)) = answer {
+            if let Err(CallError::Unreachable(error)) = answer {
                 return Err((error.reason(*silent), error.to_string()));
             }
         }

@@ -13,10 +13,10 @@ use crate::config::TopicPlan;
 use crate::control::provision::Side;
 use crate::iggy_wire::management::{Answer, Call, GroupInfo};
 use crate::iggy_wire::{Reply, Request, TopicInfo};
-use crate::shard::event::{Failure, RequestError};
+use crate::shard::event::{CallError, Failure};
 use crate::time::Now;
 
-type Ending = Result<Answer, RequestError>;
+type Ending = Result<Answer, CallError>;
 
 const SIDES: [Side; 2] = [Side::Upstream, Side::Downstream];
 
@@ -106,7 +106,7 @@ struct Servers {
 }
 
 fn refused(code: u32) -> Ending {
-    Err(RequestError::Failed(Failure::Refused(code)))
+    Err(CallError::Failed(Failure::Refused(code)))
 }
 
 impl Servers {
@@ -288,7 +288,7 @@ fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
             } else if is_lost {
                 let _ = servers.answer(side, call.clone());
             }
-            is_lost.then_some(Err(RequestError::Failed(Failure::TimedOut)))
+            is_lost.then_some(Err(CallError::Failed(Failure::TimedOut)))
         });
         assert!(rounds.condition().is_some(), "call {moment} failed");
         servers.round(&rounds, &copies, usize::MAX);

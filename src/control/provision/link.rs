@@ -7,7 +7,7 @@ use super::Side;
 use crate::commit::policy::Backoff;
 use crate::config::{ClusterPlan, MirrorPlan};
 use crate::iggy_wire::{Reply, ServerError};
-use crate::shard::event::{ConnError, Failure};
+use crate::shard::event::{ConnFailure, Failure};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, condition};
 use crate::time::{Millis, Now};
@@ -45,7 +45,7 @@ impl Link {
         self.condition = None;
     }
 
-    pub fn handle_unreachable(&mut self, now: Now, error: &ConnError, rng: &mut fastrand::Rng) {
+    pub fn handle_unreachable(&mut self, now: Now, error: &ConnFailure, rng: &mut fastrand::Rng) {
         // The requests that were in flight together count as one failure.
         if now.mono >= self.retry_at {
             self.retry_at = now.mono + self.backoff.failed(rng);

@@ -54,7 +54,7 @@ use crate::config::selection::Selection;
 use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
-use crate::shard::event::{FeedSpec, RequestError};
+use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::deleted;
 use crate::shard::snapshot::SourceFinding;
@@ -492,7 +492,7 @@ impl Provisioner {
     pub(crate) fn answer_lacks_partitions(
         &self,
         topic: &TopicPlan,
-        answer: &Result<Answer, RequestError>,
+        answer: &Result<Answer, CallError>,
     ) -> bool {
         matches!(answer, Ok(Answer::Plain(reply)) if self.shows_too_few(topic, reply))
     }
@@ -627,7 +627,7 @@ impl Provisioner {
         // The callers of this method cannot take the events.
         self.rounds.events.clear();
         if let Some(topic) = self.in_flight.only_topic().cloned() {
-            self.handle_answer(now, &topic, answer.map(Answer::Plain));
+            self.handle_answer(now, &topic, answer.map(Answer::Plain).map_err(CallError::from));
         }
     }
 
@@ -636,7 +636,7 @@ impl Provisioner {
         &mut self,
         now: Now,
         key: &TopicPlan,
-        answer: Result<Answer, RequestError>,
+        answer: Result<Answer, CallError>,
     ) {
         let (Some(request), Some(topic)) = (self.in_flight.remove(key), self.topics.get_mut(key))
         else {

@@ -13,8 +13,7 @@ use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
-use crate::shard::driver::link::into_reply;
-use crate::shard::event::{ConnError, Failure, RequestError};
+use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::reversed;
 use crate::status::reason::{self, Reason};
@@ -73,20 +72,20 @@ impl Rounds {
         now: Now,
         topic: &mut Topic,
         is_roster: bool,
-        answer: Result<Answer, RequestError>,
+        answer: Result<Answer, CallError>,
     ) {
         let side = topic.step.side() as usize;
         let link = &mut self.links[side];
         let reply = match answer {
             Ok(reply) => Ok(reply),
-            Err(RequestError::Failed(failure)) => Err(failure),
-            Err(RequestError::Unreachable(error)) => return self.unreachable(now, topic, &error),
+            Err(CallError::Failed(failure)) => Err(failure),
+            Err(CallError::Unreachable(error)) => return self.unreachable(now, topic, &error),
         };
         link.handle_contact();
         let (silent, is_lost) = (link.silent, matches!(reply, Err(Failure::Lost)));
         match reply {
             reply if is_roster => {
-                let reply = reply.map(into_reply);
+                let reply = reply.map(Answer::into_reply);
                 if let Err(detail) = link.handle_roster(reply) {
                     self.retry(now, topic, silent, detail);
                 }
@@ -99,7 +98,7 @@ impl Rounds {
                     None => self.check(now, topic),
                 }
             }
-            Ok(answer) => self.replied(now, topic, into_reply(answer)),
+            Ok(answer) => self.replied(now, topic, answer.into_reply()),
             Err(Failure::Refused(code)) => self.refused(now, topic, ServerError { code }),
             Err(failure) => {
                 let detail = topic.describe(failure.to_string());
@@ -408,7 +407,7 @@ impl Rounds {
         topic.condition.update(reason, detail, now);
     }
 
-    fn unreachable(&mut self, now: Now, topic: &mut Topic, error: &ConnError) {
+    fn unreachable(&mut self, now: Now, topic: &mut Topic, error: &ConnFailure) {
         let side = topic.step.side();
         self.links[side as usize].handle_unreachable(now, error, &mut self.rng);
         if side == Side::Downstream {

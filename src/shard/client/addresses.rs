@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::config::same_address;
 use crate::iggy_wire::v010::Replica;
 use crate::shard::cluster::nodes::address_of;
-use crate::shard::event::{ConnError, Place};
+use crate::shard::event::{ConnFailure, Place};
 use crate::time::Millis;
 
 /// How long an address is not dialled after a failure.
@@ -24,7 +24,7 @@ pub(super) struct Addresses {
     advertised: BTreeMap<u8, Option<Arc<str>>>,
     candidates: BTreeMap<u8, VecDeque<Arc<str>>>,
     /// Addresses whose dial has failed, when the next may begin, and the error.
-    down: BTreeMap<Arc<str>, (Millis, ConnError)>,
+    down: BTreeMap<Arc<str>, (Millis, ConnFailure)>,
 }
 
 impl Addresses {
@@ -64,7 +64,7 @@ impl Addresses {
         }
     }
 
-    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnError) {
+    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnFailure) {
         self.down.insert(address, (now + REDIAL_AFTER, error));
     }
 
@@ -74,7 +74,7 @@ impl Addresses {
         &self,
         replica: u8,
         is_up: impl Fn(&str) -> bool,
-    ) -> Option<(&Arc<str>, &ConnError)> {
+    ) -> Option<(&Arc<str>, &ConnFailure)> {
         let advertised = self.advertised.get(&replica).and_then(Option::as_ref);
         let all = advertised.into_iter().chain(self.candidates.get(&replica)?);
         all.filter(|address| !is_up(address))

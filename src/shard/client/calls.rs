@@ -19,7 +19,7 @@ use super::{Home, Output, SocketId, malformed, unencodable};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{ServerError, WireError};
-use crate::shard::event::{ConnError, Failure, Ticket};
+use crate::shard::event::{ConnFailure, Failure, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 
@@ -28,7 +28,7 @@ const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED 
 const NO_SESSION: u8 = 1;
 
 /// An error ends the client.
-type Outcome = Result<(), ConnError>;
+type Outcome = Result<(), ConnFailure>;
 
 pub(super) struct Calls {
     routes: Routes,
@@ -93,7 +93,7 @@ impl Calls {
             self.try_send(now, *ticket, pool).unwrap_or_else(|error| {
                 let why = unencodable(&error);
                 self.finish(*ticket, Err(Failure::Malformed(why.clone())), pool);
-                outcome = Err(ConnError::Protocol(why));
+                outcome = Err(ConnFailure::Protocol(why));
                 false
             })
         });
@@ -157,10 +157,10 @@ impl Calls {
         let refusal = self.decode(now, answer, pool).map_err(|error| {
             let why = malformed(expect, number, error);
             self.handle_failure(now, owner, Failure::Malformed(why.clone()), pool);
-            ConnError::Protocol(why)
+            ConnFailure::Protocol(why)
         })?;
         match refusal.is_some_and(ServerError::is_unauthenticated) {
-            true => Err(ConnError::Evicted(NO_SESSION)),
+            true => Err(ConnFailure::Evicted(NO_SESSION)),
             false => Ok(()),
         }
     }
@@ -240,7 +240,7 @@ impl Calls {
         &mut self,
         now: Millis,
         address: Arc<str>,
-        error: ConnError,
+        error: ConnFailure,
         pool: &mut Pool,
     ) {
         self.routes.handle_dial_failure(now, address, error.clone());
@@ -305,6 +305,6 @@ impl Calls {
         if let Some(partition) = written {
             self.writers.remove(partition);
         }
-        pool.answer(ticket, call.into_result(result));
+        pool.reply(ticket, call.into_result(result));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 
 /// How often a handshake is repeated at one address: after a refused bind, in another dialect, and
 /// with a new client id.
@@ -33,7 +33,7 @@ pub(super) struct Dial {
     pub handshake: Handshake,
     untried: VecDeque<Arc<str>>,
     repeats: u32,
-    error: Option<ConnError>,
+    error: Option<ConnFailure>,
 }
 
 impl Dial {
@@ -42,13 +42,13 @@ impl Dial {
     }
 
     /// Chooses the address for the next socket, or returns the error of the whole dial.
-    pub fn handle_failure(&mut self, error: ConnError) -> Result<(), ConnError> {
+    pub fn handle_failure(&mut self, error: ConnFailure) -> Result<(), ConnFailure> {
         let handshake = std::mem::take(&mut self.handshake);
         if matches!(handshake, Handshake::Repeat) && self.repeats < MOST_REPEATS {
             self.repeats += 1;
             return Ok(());
         }
-        let error = self.error.take().filter(ConnError::is_refusal).unwrap_or(error);
+        let error = self.error.take().filter(ConnFailure::is_refusal).unwrap_or(error);
         let Some(address) = self.untried.pop_front() else { return Err(error) };
         (self.address, self.repeats, self.error) = (address, 0, Some(error));
         Ok(())

@@ -20,7 +20,7 @@ use crate::iggy_wire::error::{eviction_is_final, eviction_words};
 use crate::iggy_wire::frame::{EvictionHeader, ReplyHeader};
 use crate::iggy_wire::v010::{self, BindSecret, Stamps};
 use crate::iggy_wire::{ServerError, WireError};
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 
 const READ_BIT: u64 = 1 << 63;
 /// The eviction of a login whose protocol the server does not speak.
@@ -65,7 +65,7 @@ pub(super) enum Verdict {
     Accepted(String),
     /// Another handshake may succeed at the same server.
     Repeat,
-    Refused(ConnError),
+    Refused(ConnFailure),
 }
 
 pub(super) struct Login {
@@ -196,12 +196,12 @@ impl Login {
             }
             Err(Some(error)) if error.is_unknown_outcome() || error.is_not_accepted() => {
                 let why = format!("login not possible now: {error}");
-                Verdict::Refused(ConnError::Dial { address, why })
+                Verdict::Refused(ConnFailure::Dial { address, why })
             }
             Err(error) => {
                 self.renew();
                 let why = error.map_or_else(|| "empty reply".into(), |error| error.to_string());
-                Verdict::Refused(ConnError::Login { address, why })
+                Verdict::Refused(ConnFailure::Login { address, why })
             }
         })
     }
@@ -231,7 +231,7 @@ impl Login {
                 "it refused the session with {error}, so it may lag or belong to another cluster"
             ),
         };
-        Ok(Verdict::Refused(ConnError::Dial { address: address.to_owned(), why }))
+        Ok(Verdict::Refused(ConnFailure::Dial { address: address.to_owned(), why }))
     }
 
     /// The server has answered a handshake with an eviction.
@@ -239,7 +239,7 @@ impl Login {
         let EvictionHeader { reason, oldest_protocol, newest_protocol, .. } = *eviction;
         let is_spent = self.dialect == Dialect::V010 && ID_IS_SPENT.contains(&reason);
         if !is_spent && !eviction_is_final(reason) {
-            return Verdict::Refused(ConnError::Evicted(reason));
+            return Verdict::Refused(ConnFailure::Evicted(reason));
         }
         self.renew();
         if is_spent {
@@ -247,11 +247,11 @@ impl Login {
         }
         if reason != OTHER_PROTOCOL {
             let (address, why) = (address.to_owned(), eviction_words(reason).to_owned());
-            return Verdict::Refused(ConnError::Login { address, why });
+            return Verdict::Refused(ConnFailure::Login { address, why });
         }
         let (oldest, newest) = (Protocol(oldest_protocol), Protocol(newest_protocol));
         let Some(other) = Dialect::within(oldest, newest).filter(|it| *it != self.dialect) else {
-            return Verdict::Refused(ConnError::unknown_protocol(address, oldest, newest));
+            return Verdict::Refused(ConnFailure::unknown_protocol(address, oldest, newest));
         };
         self.dialect = other;
         *self.memory.0.borrow_mut() = Remembered { dialect: other, sessions: Vec::new() };

@@ -11,7 +11,7 @@
 //!
 //! The loss of any socket ends the client, in both dialects: a server that has restarted may have
 //! lost messages, so feeds must resume before they go on. Every end looks the same. The sockets are
-//! reset and closed, every outstanding request fails as [`Failure::Lost`], and [`Event::ConnDown`]
+//! reset and closed, every outstanding request fails as [`Failure::Lost`], and [`Input::ConnDown`]
 //! comes last. A session that could not be logged out waits in [`Memory`] for the next client.
 
 mod addresses;
@@ -46,10 +46,11 @@ use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{self, Expected};
+use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::session::{MAX_OUTSTANDING, MalformedReply};
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{Capabilities, ConnEvent, WaitCommand};
 use crate::time::Millis;
 
@@ -97,14 +98,14 @@ pub(crate) enum Output {
     Reset {
         socket: SocketId,
     },
-    Event(Event),
+    Event(Input),
     ConnEvent(ConnEvent),
     /// For the log: a reply to no outstanding request is ignored.
     Stray {
         size: u32,
     },
     /// For the log: a node cannot be reached at one of its addresses.
-    NodeUnreachable(ConnError),
+    NodeUnreachable(ConnFailure),
 }
 
 /// What to do with the bytes that follow a header.
@@ -146,11 +147,11 @@ enum Phase {
     /// Speaking 0.10.
     Routed(Box<Calls>),
     LoggingOut {
-        cause: ConnError,
+        cause: ConnFailure,
         until: Millis,
     },
     /// Waiting for the host to close the sockets, and so to free the buffers (I3).
-    Closing(ConnError),
+    Closing(ConnFailure),
     Ended,
 }
 
@@ -158,7 +159,6 @@ pub(crate) struct Client {
     conn: ConnId,
     phase: Phase,
     pool: Pool,
-    query_reply: Option<Bytes>,
 }
 
 impl Client {
@@ -170,7 +170,7 @@ impl Client {
         let first = addresses.pop_front().unwrap_or_default();
         let mut pool = Pool::new(cluster, Login::new(memory, entropy));
         pool.dial(first, addresses, true);
-        Client { conn, phase: Phase::Dialling, pool, query_reply: None }
+        Client { conn, phase: Phase::Dialling, pool }
     }
 
     /// Certain once the client is up.
@@ -183,7 +183,7 @@ impl Client {
         matches!(self.phase, Phase::Ended)
     }
 
-    /// See [`crate::shard::event::Command::Request`].
+    /// See [`crate::shard::event::Output::Request`].
     pub fn request(
         &mut self,
         now: Millis,
@@ -194,7 +194,7 @@ impl Client {
         self.call(now, (ticket, management::Call::Plain(request.clone())), reply_limit, timeout);
     }
 
-    /// Like [`Client::request`]. [`Client::take_answer`] must follow a reply that is no failure.
+    /// Like [`Client::request`]. It takes any call, such as one about consumer groups.
     pub fn call(
         &mut self,
         now: Millis,
@@ -213,7 +213,8 @@ impl Client {
             }),
             // Every node leads to the primary, so the caller need not look for another one.
             Phase::Routed(calls) if asks_for_primary => {
-                return self.pool.reply(ticket, Ok(Reply::Primary(node_at(&calls.home().place))));
+                let primary = Reply::Primary(node_at(&calls.home().place));
+                return self.pool.reply(ticket, Ok(management::Answer::Plain(primary)));
             }
             Phase::Routed(calls) => has_room(calls.len())
                 .map(|()| calls.push(ticket, Call::new(now, call, reply_limit, timeout))),
@@ -227,18 +228,12 @@ impl Client {
         if let Err(error) = sent {
             let why = unencodable(&error);
             self.pool.reply(ticket, Err(Failure::Malformed(why.clone())));
-            self.end(now, ConnError::Protocol(why));
+            self.end(now, ConnFailure::Protocol(why));
         }
         self.advance(now);
     }
 
-    /// The answer to the call that [`Event::Replied`] has reported with `reply`.
-    pub fn take_answer(&mut self, ticket: Ticket, reply: Reply) -> management::Answer {
-        self.pool.answers.remove(&ticket).unwrap_or(management::Answer::Plain(reply))
-    }
-
-    /// Sends a query to the home node, one at a time. It is answered like a ping, and
-    /// [`Client::take_query_reply`] has the body then.
+    /// Sends a query to the node that the client logged in at. The answer is the undecoded body.
     pub fn query(&mut self, (ticket, query): (Ticket, &Query), limit: u32, timeout: Duration) {
         let socket = match &self.phase {
             Phase::Direct(socket) => *socket,
@@ -248,10 +243,6 @@ impl Client {
         let envelope = self.pool.login.next(true);
         let flight = Flight::new(Owner::Query(ticket), Expect::Ping, limit, timeout);
         self.pool.send(socket, envelope.number, query.encode(envelope), flight);
-    }
-
-    pub fn take_query_reply(&mut self) -> Option<Bytes> {
-        self.query_reply.take()
     }
 
     /// Lets the sockets stay silent for this long before they are pinged.
@@ -268,10 +259,10 @@ impl Client {
         }
     }
 
-    /// See [`crate::shard::event::Command::Close`].
+    /// See [`crate::shard::event::Output::Close`].
     pub fn close(&mut self, now: Millis) {
         if !matches!(self.phase, Phase::LoggingOut { .. }) {
-            self.end(now, ConnError::Closed);
+            self.end(now, ConnFailure::Closed);
             self.advance(now);
         }
     }
@@ -292,7 +283,7 @@ impl Client {
 
     pub fn handle_timeout(&mut self, now: Millis) {
         if matches!(self.phase, Phase::LoggingOut { until, .. } if until <= now) {
-            self.end(now, ConnError::Closed);
+            self.end(now, ConnFailure::Closed);
         }
         self.pool.handle_timeout(now);
         self.advance(now);
@@ -310,7 +301,7 @@ impl Client {
         &mut self,
         socket: SocketId,
         credentials: &Credentials,
-    ) -> Result<Outgoing, ConnError> {
+    ) -> Result<Outgoing, ConnFailure> {
         self.pool.handshake(socket, credentials)
     }
 
@@ -321,7 +312,7 @@ impl Client {
         socket: SocketId,
         header: ServerHeader,
         body: Bytes,
-    ) -> Result<bool, ConnError> {
+    ) -> Result<bool, ConnFailure> {
         self.pool.handle_handshake(socket, header, body)
     }
 
@@ -362,8 +353,27 @@ impl Client {
         self.advance(now);
     }
 
+    /// Like [`Client::handle_body`], for a poll reply that the host has verified while reading it.
+    /// The result of that scan leaves the client together with the reply.
+    pub fn handle_scanned_body(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        body: Bytes,
+        scanned: Option<Box<Scanned>>,
+    ) {
+        let earlier_outputs = self.pool.outputs.len();
+        self.handle_body(now, socket, body);
+        for output in self.pool.outputs.range_mut(earlier_outputs..) {
+            if let Output::Event(Input::Replied { result: Ok(_), scan, .. }) = output {
+                *scan = scanned;
+                return;
+            }
+        }
+    }
+
     /// The socket is closed, or could not be opened. After a reset, `cause` is ignored.
-    pub fn handle_closed(&mut self, now: Millis, socket: SocketId, cause: ConnError) {
+    pub fn handle_closed(&mut self, now: Millis, socket: SocketId, cause: ConnFailure) {
         self.pool.handle_closed(socket, cause);
         self.advance(now);
     }
@@ -386,7 +396,7 @@ impl Client {
     }
 
     /// An error ends the client.
-    fn handle_notice(&mut self, now: Millis, notice: Notice) -> Result<(), ConnError> {
+    fn handle_notice(&mut self, now: Millis, notice: Notice) -> Result<(), ConnFailure> {
         let pool = &mut self.pool;
         match (notice, &mut self.phase) {
             (Notice::Bound { socket, place, server_version }, Phase::Dialling) => {
@@ -399,7 +409,7 @@ impl Client {
                     [matches!(self.phase, Phase::Routed(_)); 3];
                 let can = Capabilities { can_wait, limits_bytes, polls_primaries };
                 pool.outputs.push_back(Output::ConnEvent(ConnEvent::Capable(self.conn, can)));
-                let up = Event::ConnUp { conn: self.conn, server_version, place };
+                let up = Input::ConnUp { conn: self.conn, server_version, place };
                 pool.outputs.push_back(Output::Event(up));
             }
             (Notice::Bound { socket, .. }, Phase::LoggingOut { .. }) => {
@@ -410,12 +420,11 @@ impl Client {
             }
             (Notice::DialFailed { error, .. } | Notice::Broken(error), _) => return Err(error),
             (Notice::Answered(Answer { owner: Owner::Query(ticket), header, body, .. }), _) => {
-                self.query_reply = Some(body);
-                let is_done = header.status == 0;
-                pool.reply(
-                    ticket,
-                    if is_done { Ok(Reply::Done) } else { Err(Failure::Refused(header.status)) },
-                );
+                let result = match header.status {
+                    0 => Ok(management::Answer::QueryBody(body)),
+                    code => Err(Failure::Refused(code)),
+                };
+                pool.reply(ticket, result);
             }
             (Notice::Failed(Owner::Query(ticket), failure), _) => pool.reply(ticket, Err(failure)),
             (Notice::Answered(answer), Phase::Routed(calls)) => {
@@ -427,7 +436,7 @@ impl Client {
                 {
                     pool.login.renew();
                 }
-                return Err(ConnError::Closed);
+                return Err(ConnFailure::Closed);
             }
             (Notice::Failed(owner, failure), Phase::Routed(calls)) => {
                 calls.handle_failure(now, owner, failure, pool);
@@ -443,7 +452,7 @@ impl Client {
     }
 
     /// Moves one phase towards the end. The first cause is kept.
-    fn end(&mut self, now: Millis, cause: ConnError) {
+    fn end(&mut self, now: Millis, cause: ConnFailure) {
         let is_dialling = match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Ended => return,
             Phase::LoggingOut { cause, .. } | Phase::Closing(cause) => {
@@ -454,10 +463,10 @@ impl Client {
                 false
             }
             Phase::Direct(_) => false,
-            Phase::Dialling => cause == ConnError::Closed,
+            Phase::Dialling => cause == ConnFailure::Closed,
         };
         // After a fault the server is not likely to answer, and the slot is dialled again.
-        let can_log_out = !cause.is_fault() || matches!(cause, ConnError::UntestedServer { .. });
+        let can_log_out = !cause.is_fault() || matches!(cause, ConnFailure::UntestedServer { .. });
         if !can_log_out || !self.pool.login.may_have_session() {
             return self.close_sockets(cause);
         }
@@ -474,7 +483,7 @@ impl Client {
         }
     }
 
-    fn close_sockets(&mut self, cause: ConnError) {
+    fn close_sockets(&mut self, cause: ConnFailure) {
         self.pool.reset_all_but(None);
         self.phase = Phase::Closing(cause);
     }
@@ -485,7 +494,7 @@ impl Client {
         if !self.pool.is_closed() {
             return;
         }
-        let down = Event::ConnDown { conn: self.conn, cause: cause.clone() };
+        let down = Input::ConnDown { conn: self.conn, cause: cause.clone() };
         for ticket in std::mem::take(&mut self.pool.lost) {
             self.pool.reply(ticket, Err(Failure::Lost));
         }
@@ -499,8 +508,8 @@ impl Client {
 pub(crate) fn handshake_header(
     address: &str,
     header: &HeaderBytes,
-) -> Result<(ServerHeader, usize), ConnError> {
-    let violation = |why: String| ConnError::Protocol(format!("{address}: {why}"));
+) -> Result<(ServerHeader, usize), ConnFailure> {
+    let violation = |why: String| ConnFailure::Protocol(format!("{address}: {why}"));
     match ServerHeader::of(header).map_err(|error| violation(error.to_string()))? {
         ServerHeader::Reply(reply) if reply.size > SMALL_REPLY => {
             Err(violation(format!("login reply of {} bytes", reply.size)))
@@ -511,28 +520,28 @@ pub(crate) fn handshake_header(
 }
 
 /// Decodes a reply of 0.9 and reports it.
-fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnError> {
+fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnFailure> {
     let Owner::Call(ticket) = answer.owner else { return Ok(()) };
     match answer.expect.decode(None, &answer.header, answer.body) {
-        Ok(result) => pool.answer(ticket, result.map_err(|error| Failure::Refused(error.code))),
+        Ok(result) => pool.reply(ticket, result.map_err(|error| Failure::Refused(error.code))),
         Err(error) => {
             let why = malformed(answer.expect, answer.header.request, error);
             pool.reply(ticket, Err(Failure::Malformed(why.clone())));
-            return Err(ConnError::Protocol(why));
+            return Err(ConnFailure::Protocol(why));
         }
     }
     Ok(())
 }
 
 /// An error means that there is no session to end.
-fn log_out(pool: &mut Pool, socket: SocketId) -> Result<(), ConnError> {
+fn log_out(pool: &mut Pool, socket: SocketId) -> Result<(), ConnFailure> {
     if !pool.login.may_have_session() {
-        return Err(ConnError::Closed);
+        return Err(ConnFailure::Closed);
     }
     let envelope = pool.login.next(false);
     let frame = v010::encode_logout(Stamps { stamp: pool.login.stamp(), ..envelope.into() });
     let flight = Flight::new(Owner::Logout, Expect::LoggedOut, SMALL_REPLY, LOGOUT_WAIT);
-    pool.send(socket, envelope.number, frame.map_err(|_| ConnError::Closed)?, flight);
+    pool.send(socket, envelope.number, frame.map_err(|_| ConnFailure::Closed)?, flight);
     Ok(())
 }
 

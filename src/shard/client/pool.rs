@@ -14,6 +14,7 @@ use super::login::{Login, Verdict};
 use super::socket::{Announced, Answer, Flight, Owner, Socket};
 use super::{Body, Output, SMALL_REPLY, SocketId, SocketProgress};
 use crate::config::{ClusterPlan, Credentials};
+use crate::iggy_wire::Request;
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::encode::{Envelope, Outgoing, encode};
 use crate::iggy_wire::frame::{
@@ -21,8 +22,7 @@ use crate::iggy_wire::frame::{
 };
 use crate::iggy_wire::management;
 use crate::iggy_wire::v010::{self, Mark};
-use crate::iggy_wire::{Reply, Request};
-use crate::shard::event::{ConnError, Event, Failure, Place, Ticket};
+use crate::shard::event::{ConnFailure, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
 
@@ -39,12 +39,12 @@ pub(super) enum Notice {
     /// `address` is the last one that was tried.
     DialFailed {
         address: Arc<str>,
-        error: ConnError,
+        error: ConnFailure,
     },
     Answered(Answer),
     Failed(Owner, Failure),
     /// A socket that had passed its handshake is gone.
-    Broken(ConnError),
+    Broken(ConnFailure),
 }
 
 /// Whether a socket leads to an address.
@@ -63,8 +63,6 @@ pub(super) struct Pool {
     pub notices: VecDeque<Notice>,
     /// The calls that were in flight on sockets that are gone.
     pub lost: BTreeSet<Ticket>,
-    /// The answers that no [`Reply`] can hold, until the host takes them.
-    pub answers: BTreeMap<Ticket, management::Answer>,
     /// The address that accepted a login or a bind last.
     pub accepted_by: Option<Arc<str>>,
     sockets: BTreeMap<SocketId, Socket>,
@@ -84,7 +82,6 @@ impl Pool {
             outputs: VecDeque::new(),
             notices: VecDeque::new(),
             lost: BTreeSet::new(),
-            answers: BTreeMap::new(),
             accepted_by: None,
             sockets: BTreeMap::new(),
             dials: BTreeMap::new(),
@@ -131,20 +128,9 @@ impl Pool {
         self.send(socket, envelope.number, frame, flight);
     }
 
-    pub fn reply(&mut self, ticket: Ticket, result: Result<Reply, Failure>) {
-        self.outputs.push_back(Output::Event(Event::Replied { ticket, result }));
-    }
-
-    /// Reports the end of a call. See [`super::Client::take_answer`].
-    pub fn answer(&mut self, ticket: Ticket, result: Result<management::Answer, Failure>) {
-        let result = result.map(|answer| match answer {
-            management::Answer::Plain(reply) => reply,
-            answer => {
-                self.answers.insert(ticket, answer);
-                Reply::Done
-            }
-        });
-        self.reply(ticket, result);
+    /// Reports the end of a call to the client's owner.
+    pub fn reply(&mut self, ticket: Ticket, result: Result<management::Answer, Failure>) {
+        self.outputs.push_back(Output::Event(Input::replied(ticket, result)));
     }
 
     pub fn waited(&mut self, id: WaitId, waited: Waited) {
@@ -189,10 +175,10 @@ impl Pool {
         &mut self,
         socket: SocketId,
         credentials: &Credentials,
-    ) -> Result<Outgoing, ConnError> {
-        let dial = self.dials.get_mut(&socket).ok_or(ConnError::Closed)?;
+    ) -> Result<Outgoing, ConnFailure> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
         let (number, frame) = self.login.handshake(credentials).map_err(|error| {
-            ConnError::Login { address: dial.address.to_string(), why: error.to_string() }
+            ConnFailure::Login { address: dial.address.to_string(), why: error.to_string() }
         })?;
         dial.handshake = Handshake::Sent(number);
         Ok(frame)
@@ -203,15 +189,15 @@ impl Pool {
         socket: SocketId,
         header: ServerHeader,
         body: Bytes,
-    ) -> Result<bool, ConnError> {
-        let dial = self.dials.get_mut(&socket).ok_or(ConnError::Closed)?;
-        let Handshake::Sent(number) = dial.handshake else { return Err(ConnError::Closed) };
+    ) -> Result<bool, ConnFailure> {
+        let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
+        let Handshake::Sent(number) = dial.handshake else { return Err(ConnFailure::Closed) };
         let (address, login) = (&*dial.address, &mut self.login);
         let verdict = match header {
             ServerHeader::Eviction(it) if dial.may_log_in => {
                 Ok(login.handle_eviction(&it, address))
             }
-            ServerHeader::Eviction(it) => Ok(Verdict::Refused(ConnError::Evicted(it.reason))),
+            ServerHeader::Eviction(it) => Ok(Verdict::Refused(ConnFailure::Evicted(it.reason))),
             ServerHeader::Reply(reply) => match (reply.request, reply.operation) {
                 (seen, _) if seen != number => return Ok(false),
                 (0, OP_REGISTER) => login.handle_login(&reply, body, address),
@@ -224,19 +210,19 @@ impl Pool {
         dial.handshake = Handshake::None;
         let address = address.to_owned();
         let malformed = |why| format!("{address}: the reply to the login is malformed: {why}");
-        match verdict.map_err(|error| ConnError::Protocol(malformed(error)))? {
+        match verdict.map_err(|error| ConnFailure::Protocol(malformed(error)))? {
             Verdict::Accepted(seen) => {
                 self.accepted_by = Some(dial.address.clone());
                 let is_allowed = self.cluster.allow_untested_server || !dial.may_log_in;
                 if !is_allowed && !login.dialect().is_tested(&seen) {
-                    return Err(ConnError::UntestedServer { address, seen });
+                    return Err(ConnFailure::UntestedServer { address, seen });
                 }
                 dial.handshake = Handshake::Accepted(seen);
                 Ok(true)
             }
             Verdict::Repeat => {
                 dial.handshake = Handshake::Repeat;
-                Err(ConnError::Dial { address, why: "every login was turned away".into() })
+                Err(ConnFailure::Dial { address, why: "every login was turned away".into() })
             }
             Verdict::Refused(error) => Err(error),
         }
@@ -262,11 +248,11 @@ impl Pool {
         let reply = match ServerHeader::of(header) {
             Ok(ServerHeader::Reply(reply)) => reply,
             Ok(ServerHeader::Eviction(eviction)) => {
-                self.fail(socket, ConnError::Evicted(eviction.reason));
+                self.fail(socket, ConnFailure::Evicted(eviction.reason));
                 return Body::None;
             }
             Err(error) => {
-                self.fail(socket, ConnError::Protocol(error.to_string()));
+                self.fail(socket, ConnFailure::Protocol(error.to_string()));
                 return Body::None;
             }
         };
@@ -289,7 +275,7 @@ impl Pool {
             }
             Announced::TooLarge { owner, limit } => {
                 self.notices.push_back(Notice::Failed(owner, Failure::TooLarge { size }));
-                self.fail(socket, ConnError::TooLarge { size, limit });
+                self.fail(socket, ConnFailure::TooLarge { size, limit });
             }
         }
         Body::None
@@ -316,7 +302,7 @@ impl Pool {
         self.notices.extend(answer.map(Notice::Answered));
     }
 
-    pub fn handle_closed(&mut self, socket: SocketId, cause: ConnError) {
+    pub fn handle_closed(&mut self, socket: SocketId, cause: ConnFailure) {
         if let Some(mut dial) = self.dials.remove(&socket) {
             let is_unanswered = matches!(dial.handshake, Handshake::Sent(_));
             if dial.may_log_in && is_unanswered && cause.is_dial_failure() {
@@ -359,7 +345,7 @@ impl Pool {
         }
     }
 
-    fn fail(&mut self, socket: SocketId, error: ConnError) {
+    fn fail(&mut self, socket: SocketId, error: ConnFailure) {
         self.reset(socket);
         self.notices.push_back(Notice::Broken(error));
     }

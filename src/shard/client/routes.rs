@@ -17,7 +17,7 @@ use crate::batch::TopicName;
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::v010::{self, Context, Replica, Route};
 use crate::iggy_wire::{Request, WireError};
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 use crate::time::Millis;
 
 /// The most routes that are cached. Beyond that, they are all asked for again.
@@ -227,17 +227,17 @@ impl Routes {
         }
     }
 
-    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnError) {
+    pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnFailure) {
         self.addresses.handle_dial_failure(now, address, error);
     }
 
     /// Why the partition's primary cannot be reached, if a dial has failed.
-    pub fn failure(&self, partition: &Partition, pool: &Pool) -> Option<ConnError> {
+    pub fn failure(&self, partition: &Partition, pool: &Pool) -> Option<ConnFailure> {
         let primary = self.entries.get(partition)?.route?.primary;
         let is_up = |address: &str| matches!(pool.reach(address), Reach::Up(_));
         let (address, error) = self.addresses.failure(primary, is_up)?;
         let why = match error {
-            ConnError::Dial { why, .. } => why.clone(),
+            ConnFailure::Dial { why, .. } | ConnFailure::Tls { why, .. } => why.clone(),
             other => other.to_string(),
         };
         let Partition { id, topic } = partition;
@@ -245,7 +245,11 @@ impl Routes {
             "{why}; it is the primary of {topic} partition {id}: start it, correct the address \
              that it advertises, or list every node in addresses"
         );
-        Some(ConnError::Dial { address: address.to_string(), why })
+        let address = address.to_string();
+        Some(match error {
+            ConnFailure::Tls { .. } => ConnFailure::Tls { address, why },
+            _ => ConnFailure::Dial { address, why },
+        })
     }
 
     fn doubt_roster(&mut self) {

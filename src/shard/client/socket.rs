@@ -21,7 +21,7 @@ use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::ReplyHeader;
 use crate::iggy_wire::management::Expected;
 use crate::iggy_wire::v010::Mark;
-use crate::shard::event::{ConnError, Ticket};
+use crate::shard::event::{ConnFailure, Ticket};
 use crate::shard::wait::WaitId;
 use crate::time::Millis;
 
@@ -99,7 +99,7 @@ pub(super) struct Overdue {
     pub resend: Vec<(u64, Outgoing)>,
     /// The timeout of the ping to send.
     pub ping: Option<Duration>,
-    pub cause: Option<ConnError>,
+    pub cause: Option<ConnFailure>,
 }
 
 pub(super) struct Socket {
@@ -318,7 +318,7 @@ impl Socket {
         let is_timed = |flight: &Flight| matches!(flight.stage, Stage::Writing(_));
         let is_stuck = self.is_writing && heard.max(self.wrote_at) + ping_timeout <= now;
         if is_stuck && !self.flights.values().any(is_timed) {
-            found.cause.get_or_insert(ConnError::Silent(ping_timeout));
+            found.cause.get_or_insert(ConnFailure::Silent(ping_timeout));
         }
         let idle_at = self.idle_at(idle_ping);
         if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
@@ -348,7 +348,7 @@ impl Socket {
 impl Overdue {
     /// Takes note of an overdue request. Returns whether it stays in flight.
     fn keeps(&mut self, number: u64, flight: &mut Flight) -> bool {
-        let silent = ConnError::Silent(flight.timeout);
+        let silent = ConnFailure::Silent(flight.timeout);
         let is_stuck = matches!(flight.stage, Stage::Writing(_));
         if flight.arriving && !flight.is_send() && flight.owner != Owner::Ping {
             // Ends with the socket, when its buffer is gone.
@@ -400,7 +400,7 @@ mod tests {
             );
         }
         let overdue = socket.handle_timeout(Millis(37_000), TIMEOUT, IDLE_PING);
-        assert_eq!(overdue.cause, Some(ConnError::Silent(TIMEOUT)));
+        assert_eq!(overdue.cause, Some(ConnFailure::Silent(TIMEOUT)));
     }
 
     #[test]

@@ -9,9 +9,10 @@ use std::time::Duration;
 use self::rig::{LIMIT, NODES, Rig, TIMEOUT, create_topic, poll, send};
 use crate::batch::TopicName;
 use crate::iggy_wire::frame::{OP_LOGOUT, OP_REGISTER, OP_SEND};
+use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, Request, SendTo, Verify};
 use crate::loopback::{Fault, Scope, ServerVersion};
-use crate::shard::event::{ConnError, Event, Failure};
+use crate::shard::event::{ConnFailure, Failure, Input};
 use crate::shard::wait::{Wait, WaitCommand, WaitId};
 use crate::status::reason;
 
@@ -38,7 +39,7 @@ fn the_dialect_is_found_remembered_and_found_again_after_an_upgrade() {
         assert_eq!(seen.starts_with("0.10."), version == new, "{seen}");
         assert_eq!(rig.core.requests(LOGIN) - before, logins, "{version:?}");
         rig.close();
-        assert_eq!((rig.down(), rig.core.open_sessions()), (ConnError::Closed, 0));
+        assert_eq!((rig.down(), rig.core.open_sessions()), (ConnFailure::Closed, 0));
     }
 }
 
@@ -61,7 +62,7 @@ fn an_untested_server_is_logged_out_of() {
             frame[at + 3] = b'1';
         }
     });
-    assert!(matches!(rig.connect(), Err(ConnError::UntestedServer { .. })));
+    assert!(matches!(rig.connect(), Err(ConnFailure::UntestedServer { .. })));
     assert_eq!(rig.core.open_sessions(), 0);
 }
 
@@ -160,7 +161,7 @@ fn a_repeat_that_is_stuck_after_its_request_has_ended_ends_the_socket() {
     rig.pass(Duration::from_secs(9));
     rig.is_clogged = true;
     assert_eq!(rig.confirmed(), Ok(0));
-    assert_eq!((rig.send(0), rig.down()), (Err(Failure::Lost), ConnError::Silent(TIMEOUT)));
+    assert_eq!((rig.send(0), rig.down()), (Err(Failure::Lost), ConnFailure::Silent(TIMEOUT)));
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn retries_are_bounded_and_a_refusal_does_not_settle_them() {
     }
     let mut rig = Rig::new().ready();
     rig.fault(Fault::DropReply, Scope::sends(), 2);
-    assert_eq!((rig.send(0), rig.down()), (Err(Failure::TimedOut), ConnError::Silent(TIMEOUT)));
+    assert_eq!((rig.send(0), rig.down()), (Err(Failure::TimedOut), ConnFailure::Silent(TIMEOUT)));
 }
 
 #[test]
@@ -198,7 +199,7 @@ fn only_a_verified_mark_settles_a_retry() {
         let mut rig = Rig::new().ready();
         rig.tamper = Box::new(move |frame| frame[field] ^= u8::from(frame[208] == OP_SEND));
         assert!(matches!(rig.send(0), Err(Failure::Malformed(_))), "byte {field}");
-        assert!(matches!(rig.down(), ConnError::Protocol(_)));
+        assert!(matches!(rig.down(), ConnFailure::Protocol(_)));
     }
 }
 
@@ -254,7 +255,7 @@ fn a_poll_fits_its_limit_unless_its_first_message_does_not() {
     }
     rig.start(&poll(1), 1000);
     assert_eq!(rig.replied().err(), Some(Failure::TooLarge { size: 256 + 40 + 256 + 48 + 1000 }));
-    assert!(matches!(rig.down(), ConnError::TooLarge { .. }));
+    assert!(matches!(rig.down(), ConnFailure::TooLarge { .. }));
     assert_eq!(rig.core.open_sessions(), 0);
 }
 
@@ -267,7 +268,7 @@ fn answered_sends_do_not_hide_a_read_that_is_never_answered() {
     let has_timed_out = (0..8).any(|_| {
         rig.start(&send(SendTo::Partition(0), 10), LIMIT);
         rig.pass(TIMEOUT / 4);
-        matches!(rig.next(), Event::Replied { ticket, result: Err(Failure::TimedOut) }
+        matches!(rig.next(), Input::Replied { ticket, result: Err(Failure::TimedOut), .. }
             if ticket == lost)
     });
     assert!(has_timed_out);
@@ -277,12 +278,15 @@ fn answered_sends_do_not_hide_a_read_that_is_never_answered() {
 fn reads_are_answered_in_any_order() {
     let mut rig = Rig::new().ready();
     let asked: Vec<_> = (0..4).map(|_| rig.start(&Request::Streams, LIMIT)).collect();
-    let mut seen: Vec<_> = (0..4)
-        .map(|_| match rig.next() {
-            Event::Replied { ticket, result: Ok(Reply::Streams(all)) } if all.len() == 1 => ticket,
-            other => panic!("{other:?}"),
-        })
-        .collect();
+    let mut seen: Vec<_> =
+        (0..4)
+            .map(|_| match rig.next() {
+                Input::Replied {
+                    ticket, result: Ok(Answer::Plain(Reply::Streams(all))), ..
+                } if all.len() == 1 => ticket,
+                other => panic!("{other:?}"),
+            })
+            .collect();
     assert_ne!(seen, asked);
     seen.sort();
     assert_eq!(seen, asked);
@@ -294,12 +298,12 @@ fn a_lost_socket_ends_the_client_and_the_next_one_binds_its_session() {
     assert_eq!(rig.send(1), Ok(0));
     let logins = rig.core.requests(LOGIN);
     rig.cut(NODES[1]);
-    assert!(matches!(rig.down(), ConnError::Lost(_)));
+    assert!(matches!(rig.down(), ConnFailure::Lost(_)));
     rig.connect().expect("a bind");
     assert_eq!((rig.send(1), rig.core.requests(LOGIN)), (Ok(1), logins));
 
     rig.core.expire_sessions();
-    assert_eq!((rig.send(1), rig.down()), (Err(Failure::Refused(40)), ConnError::Evicted(1)));
+    assert_eq!((rig.send(1), rig.down()), (Err(Failure::Refused(40)), ConnFailure::Evicted(1)));
     rig.connect().expect("a login");
     assert_eq!((rig.send(1), rig.core.open_sessions()), (Ok(2), 1));
 }
@@ -311,7 +315,7 @@ fn a_request_to_an_ending_client_fails_only_with_its_end() {
     let closed_at = rig.now;
     rig.close();
     assert_eq!((rig.send(0), rig.now - closed_at), (Err(Failure::Lost), super::LOGOUT_WAIT));
-    assert_eq!(rig.down(), ConnError::Closed);
+    assert_eq!(rig.down(), ConnFailure::Closed);
 }
 
 #[test]
@@ -321,14 +325,14 @@ fn a_close_logs_out_past_a_send_in_flight_and_never_waits_long() {
     rig.start(&send(SendTo::Partition(0), 10), LIMIT);
     rig.pass(Duration::from_secs(1));
     rig.close();
-    assert_eq!((rig.confirmed(), rig.down()), (Err(Failure::Lost), ConnError::Closed));
+    assert_eq!((rig.confirmed(), rig.down()), (Err(Failure::Lost), ConnFailure::Closed));
     assert_eq!(rig.core.open_sessions(), 0);
 
     rig.connect().expect("a login");
     rig.fault(Fault::DropRequest, Scope::any(), 1);
     let closed_at = rig.now;
     rig.close();
-    assert_eq!((rig.down(), rig.now - closed_at), (ConnError::Closed, super::LOGOUT_WAIT));
+    assert_eq!((rig.down(), rig.now - closed_at), (ConnFailure::Closed, super::LOGOUT_WAIT));
     rig.connect().expect("a bind");
     assert_eq!(rig.core.open_sessions(), 1);
 }
@@ -342,7 +346,7 @@ fn a_close_cancels_its_waits_before_it_logs_out() {
     rig.client().wait(now, WaitCommand::Start(wait));
     rig.pass(Duration::from_secs(1));
     rig.close();
-    assert_eq!((rig.down(), rig.core.open_sessions()), (ConnError::Closed, 0));
+    assert_eq!((rig.down(), rig.core.open_sessions()), (ConnFailure::Closed, 0));
     let [.., cancel, logout] = &rig.written[..] else { panic!("too few frames") };
     assert_eq!((cancel[196], logout[176]), (108, OP_LOGOUT));
 }
@@ -372,7 +376,7 @@ fn damaged_replies_end_every_request_exactly_once() {
         let mut open: Vec<_> = requests.iter().map(|request| rig.start(request, LIMIT)).collect();
         rig.pass(TIMEOUT * 3);
         for event in &rig.events {
-            if let Event::Replied { ticket, .. } = event {
+            if let Input::Replied { ticket, .. } = event {
                 let at = open.iter().position(|it| it == ticket);
                 open.swap_remove(at.unwrap_or_else(|| panic!("seed {seed}: {ticket:?} twice")));
             }

@@ -18,8 +18,9 @@ use crate::batch::TopicName;
 use crate::fanout::producer::Token;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter, look_up};
+use crate::shard::pipeline::conns::{TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::shard::snapshot::ForeignNode;
 
 /// The writes that share a leader: the sends of one partition queue, or all topic creation.
@@ -168,7 +169,7 @@ impl LeaderCache {
                 _ => None,
             });
             if let Some((topic, created_at)) = known_topic(queue) {
-                self.request(ctx, conn, look_up(&topic), Purpose::Vet);
+                self.request(ctx, conn, look_up(&topic), Purpose::VerifyNode);
                 self.probes.insert(node.clone(), Probe { topic, created_at, passed: false });
             }
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId};
+use crate::shard::event::{ConnFailure, ConnId};
 use crate::shard::pipeline::conns::DOWNSTREAM_CONNECTIONS;
 use crate::shard::pipeline::context::Ctx;
 
@@ -72,7 +72,7 @@ impl NodeConns {
     /// source gets its first connection soon after a restart of the server. After a timeout, the
     /// connection for suspects is opened ahead of the retry.
     pub fn handle_down(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, conn: ConnId) {
-        let is_silent = matches!(ctx.conns.slot(conn).failure, Some(ConnError::Silent(_)));
+        let is_silent = matches!(ctx.conns.slot(conn).down_cause, Some(ConnFailure::Silent(_)));
         if is_silent && self.slots.contains(&Some(conn)) {
             self.slots[PLAIN].get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
         }

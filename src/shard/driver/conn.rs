@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::dial::ConnTask;
@@ -24,12 +23,12 @@ use super::queue::EventQueue;
 use super::resolve::Resolver;
 use super::{login, tcp, traffic};
 use crate::config::ClusterPlan;
+use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
-use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{Reply, Request};
+use crate::iggy_wire::management::Call;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId, SocketProgress};
-use crate::shard::event::{ConnError, ConnId, Event, Input, Ticket};
+use crate::shard::event::{ConnFailure, ConnId, Input, Ticket};
 use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
@@ -54,7 +53,7 @@ pub struct Dial {
     pub resolver: Rc<Resolver>,
 }
 
-/// A connection, from its dial to its [`Event::ConnDown`].
+/// A connection, from its dial to its [`crate::shard::event::Event::ConnDown`].
 pub struct Conn {
     shared: Rc<Shared>,
 }
@@ -71,10 +70,8 @@ pub(super) struct Shared {
     timer: RefCell<Option<Waker>>,
     /// When the timer reads the sockets' meters. It is unset while they are idle.
     meter_at: Cell<Option<Millis>>,
-    /// See [`crate::shard::event::Output::Scan`].
+    /// See [`crate::shard::event::Output::ScanPolls`].
     pub(super) scans_polls: Cell<bool>,
-    /// The bodies of answered queries, until they are taken. The client keeps only the latest.
-    query_replies: RefCell<BTreeMap<Ticket, Bytes>>,
     strays: Cell<u64>,
     log: RefCell<LogLimit>,
 }
@@ -82,7 +79,7 @@ pub(super) struct Shared {
 /// What a socket's task shares with the rest of its connection.
 pub(super) struct Socket {
     pub id: SocketId,
-    pub task: ConnTask<ConnError>,
+    pub task: ConnTask<ConnFailure>,
     pub unsent: RefCell<VecDeque<Frame>>,
     /// The kernel's counters at the latest [`Conn::take_counters`].
     counted: Cell<TcpCounters>,
@@ -119,7 +116,6 @@ impl Conn {
             timer: RefCell::default(),
             meter_at: Cell::default(),
             scans_polls: Cell::default(),
-            query_replies: RefCell::default(),
             strays: Cell::default(),
             log: RefCell::default(),
         });
@@ -134,22 +130,14 @@ impl Conn {
         self.shared.drive(|client, now| client.request(now, call, reply_limit, timeout));
     }
 
-    /// Like [`Conn::request`]. [`Conn::take_answer`] must follow a reply that is no failure.
+    /// Like [`Conn::request`]. It takes any call, such as one about consumer groups.
     pub(super) fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
         self.shared.drive(|client, now| client.call(now, (ticket, call), reply_limit, timeout));
     }
 
-    pub(super) fn take_answer(&self, ticket: Ticket, reply: Reply) -> Answer {
-        self.shared.client.borrow_mut().take_answer(ticket, reply)
-    }
-
-    /// Sends a query. [`Conn::take_query_reply`] has the body once it is answered.
+    /// Sends a query. The answer is the undecoded body of its reply.
     pub(super) fn query(&self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
         self.shared.drive(|client, _| client.query((ticket, query), limit, timeout));
-    }
-
-    pub(super) fn take_query_reply(&self, ticket: Ticket) -> Option<Bytes> {
-        self.shared.query_replies.borrow_mut().remove(&ticket)
     }
 
     pub(super) fn wait(&self, command: WaitCommand) {
@@ -191,11 +179,6 @@ impl Shared {
         let mut client = self.client.borrow_mut();
         let result = call(&mut client, self.now());
         while let Some(output) = client.poll_output() {
-            if let Output::Event(Event::Replied { ticket, .. }) = &output
-                && let Some(body) = client.take_query_reply()
-            {
-                self.query_replies.borrow_mut().insert(*ticket, body);
-            }
             self.perform(output);
         }
         if self.is_alarm_late(&client)
@@ -285,10 +268,10 @@ impl Shared {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
                     // The reset clears the kernel's counters.
                     self.read_meter(socket);
-                    socket.task.fail(ConnError::Closed);
+                    socket.task.fail(ConnFailure::Closed);
                 }
             }
-            Output::Event(event) => self.dial.events.push(event),
+            Output::Event(event) => self.dial.events.push_input(event),
             Output::ConnEvent(event) => self.dial.events.push_input(Input::Conn(event)),
             Output::Stray { size } => {
                 let total = self.strays.get() + 1;
@@ -322,7 +305,7 @@ async fn run_socket(shared: Rc<Shared>, socket: Rc<Socket>, address: Arc<str>) {
         Ok((stream, place, intake)) => {
             shared.drive(|client, now| client.handle_opened(now, id, place));
             traffic::run(&shared, &socket, stream, intake).await;
-            socket.task.cause().unwrap_or_else(|| ConnError::Lost("ended without a cause".into()))
+            socket.task.cause().unwrap_or_else(|| ConnFailure::Lost("ended without a cause".into()))
         }
         Err(cause) => cause,
     };

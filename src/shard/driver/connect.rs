@@ -28,7 +28,7 @@ use super::transport::{HandshakeError, Transport};
 use crate::config::{ClusterPlan, Credentials};
 use crate::gateway::handshake::{Answer, Hello, Refusal};
 use crate::shard::client::pacer::End;
-use crate::shard::event::{ConnError, Place, TlsFault};
+use crate::shard::event::{ConnFailure, Place, TlsFault};
 
 /// A connect that fails later than this had no answer from the node. For a host that is off, the
 /// kernel gives up after 3 s, which is within `connect_timeout`.
@@ -37,7 +37,7 @@ const SLOW: Duration = Duration::from_secs(1);
 /// Opens streams to the nodes of one cluster.
 pub(super) struct Connector<'a> {
     /// Of the task that runs the stream: one for each socket.
-    pub task: &'a ConnTask<ConnError>,
+    pub task: &'a ConnTask<ConnFailure>,
     pub cluster: &'a ClusterPlan,
     pub resolver: &'a Resolver,
     /// Whether the next login with these credentials is paced.
@@ -68,36 +68,36 @@ impl Route<'_> {
         self.gateway.map_or_else(|| why.to_owned(), |gateway| format!("gateway {gateway}: {why}"))
     }
 
-    fn unreachable(&self, why: &str) -> ConnError {
+    fn unreachable(&self, why: &str) -> ConnFailure {
         unreachable(self.address, self.explain(why))
     }
 
-    fn tls_error(&self, why: &str) -> ConnError {
-        ConnError::tls(self.address, &self.explain(why))
+    fn tls_error(&self, why: &str) -> ConnFailure {
+        ConnFailure::Tls { address: self.address.into(), why: self.explain(why) }
     }
 }
 
 /// Why a socket address gave no stream.
 struct Failed {
-    error: ConnError,
+    error: ConnFailure,
     /// The port behaved as one does that differs from the cluster in its use of TLS.
     is_unanswered: bool,
 }
 
-impl From<ConnError> for Failed {
-    fn from(error: ConnError) -> Failed {
+impl From<ConnFailure> for Failed {
+    fn from(error: ConnFailure) -> Failed {
         Failed { error, is_unanswered: false }
     }
 }
 
 impl Connector<'_> {
     /// `log_in` gets the current credentials, which replace those of the plan. It reports a refusal
-    /// as [`ConnError::Login`], and a failed read or write as [`ConnError::Lost`].
+    /// as [`ConnFailure::Login`], and a failed read or write as [`ConnFailure::Lost`].
     pub async fn open<T>(
         &self,
         address: &str,
-        log_in: impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
-    ) -> Result<Opened<T>, ConnError> {
+        log_in: impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
+    ) -> Result<Opened<T>, ConnFailure> {
         let mut access = self.access(address).await?;
         let mut is_first = true;
         loop {
@@ -117,7 +117,7 @@ impl Connector<'_> {
         }
     }
 
-    async fn access(&self, address: &str) -> Result<Access, ConnError> {
+    async fn access(&self, address: &str) -> Result<Access, ConnFailure> {
         let access = Attempt::new(self.task).access(self.resolver, self.cluster).await;
         access.map_err(|why| unreachable(address, why))
     }
@@ -127,8 +127,8 @@ impl Connector<'_> {
         &self,
         address: &str,
         access: &Access,
-        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
-    ) -> Result<Opened<T>, ConnError> {
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
+    ) -> Result<Opened<T>, ConnFailure> {
         let mut gateways = access.gateways.iter().map(String::as_str);
         let (mut gateway, mut causes, mut refusal) = (gateways.next(), Vec::new(), None);
         loop {
@@ -138,8 +138,8 @@ impl Connector<'_> {
             };
             match error {
                 error if error.is_tls() => refusal = refusal.or(Some(error)),
-                ConnError::Dial { why, .. } => causes.push(why),
-                ConnError::Lost(why) => {
+                ConnFailure::Dial { why, .. } => causes.push(why),
+                ConnFailure::Lost(why) => {
                     let why =
                         format!("{why}; if the node expects TLS, the gateway needs --node-tls");
                     causes.push(Route { address, gateway, access }.explain(&why));
@@ -149,7 +149,7 @@ impl Connector<'_> {
             }
             gateway = gateways.next();
             if gateway.is_none() {
-                if let Some(ConnError::Dial { why, .. }) = &mut refusal {
+                if let Some(ConnFailure::Tls { why, .. }) = &mut refusal {
                     causes.iter().for_each(|cause| *why += &format!("; {cause}"));
                 }
                 return Err(refusal.unwrap_or_else(|| unreachable(address, causes.join("; "))));
@@ -160,15 +160,15 @@ impl Connector<'_> {
     async fn try_name<T>(
         &self,
         route: Route<'_>,
-        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
-    ) -> Result<Opened<T>, ConnError> {
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
+    ) -> Result<Opened<T>, ConnFailure> {
         let (limit, mut started) = (self.cluster.connect_timeout, Instant::now());
         let lookup = Attempt::new(self.task);
         let found = lookup.resolve(self.resolver, route.first_hop(), limit).await;
         let found = found.map_err(|why| match (lookup.timeout(), route.gateway) {
             (Some(timeout), _) => route.unreachable(&timeout),
             (None, Some(_)) => route.unreachable(&format!("the name does not resolve: {why}")),
-            (None, None) => ConnError::Resolve { address: route.address.into(), why },
+            (None, None) => ConnFailure::Resolve { address: route.address.into(), why },
         })?;
         let mut last = route.unreachable("the name has no address");
         let mut unanswered = None;
@@ -201,7 +201,7 @@ impl Connector<'_> {
         &self,
         route: Route<'_>,
         to: SocketAddr,
-        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
         started: &mut Instant,
         left: u32,
     ) -> Result<Opened<T>, Failed> {
@@ -214,7 +214,10 @@ impl Connector<'_> {
         let open = self.try_socket(&attempt, route, to, share, log_in);
         let outcome = attempt.within(share, open).await;
         if let Some(turn) = turn.filter(|_| !self.task.is_ending()) {
-            let is_lost = matches!(outcome, Err(Failed { error: ConnError::Dial { .. }, .. }));
+            let is_lost = matches!(
+                outcome,
+                Err(Failed { error: ConnFailure::Dial { .. } | ConnFailure::Tls { .. }, .. })
+            );
             let is_silent = attempt.timeout().is_some() || (is_lost && attempt.elapsed() > SLOW);
             turn.end(if is_silent { End::TimedOut } else { End::Answered });
         }
@@ -244,11 +247,11 @@ impl Connector<'_> {
 
     async fn try_socket<T>(
         &self,
-        attempt: &Attempt<'_, ConnError>,
+        attempt: &Attempt<'_, ConnFailure>,
         route: Route<'_>,
         to: SocketAddr,
         limit: Duration,
-        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnError>,
+        log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
     ) -> Result<Opened<T>, Failed> {
         let access = route.access;
         let or_timeout = |error| attempt.timeout().map_or(error, |why| route.unreachable(&why));
@@ -279,7 +282,7 @@ impl Connector<'_> {
             }
             let login = log_in(&mut stream, &access.credentials).await.map_err(or_timeout);
             login.map(|login| (peer, login)).map_err(|error| {
-                let is_unanswered = access.tls.is_none() && matches!(error, ConnError::Lost(_));
+                let is_unanswered = access.tls.is_none() && matches!(error, ConnFailure::Lost(_));
                 Failed { error, is_unanswered }
             })
         };
@@ -302,7 +305,7 @@ impl Connector<'_> {
         route: Route<'_>,
         transport: &mut Transport,
         time_left: Duration,
-    ) -> Result<SocketAddr, ConnError> {
+    ) -> Result<SocketAddr, ConnFailure> {
         // The rest of the time lets the report of a silent node arrive.
         let hello = Hello { node: route.address.to_owned(), dial_timeout: time_left * 3 / 4 };
         match greet(transport, &hello).await.map_err(|why| route.unreachable(&why))? {
@@ -335,7 +338,7 @@ impl Connector<'_> {
     }
 
     /// The error for a port that answers in the protocol that the cluster is not set to.
-    async fn find_mismatch(&self, route: Route<'_>, to: SocketAddr) -> Option<ConnError> {
+    async fn find_mismatch(&self, route: Route<'_>, to: SocketAddr) -> Option<ConnFailure> {
         let probe = Probe { task: self.task, to, limit: self.cluster.connect_timeout / 2 };
         if route.access.tls.is_some() {
             return probe.finds_plain().await.then(|| self.plain_port(route));
@@ -343,7 +346,7 @@ impl Connector<'_> {
         probe.finds_tls(route.address).await.then(|| self.tls_port(route))
     }
 
-    fn tls_port(&self, route: Route<'_>) -> ConnError {
+    fn tls_port(&self, route: Route<'_>) -> ConnFailure {
         route.tls_error(&format!(
             "the port expects TLS, and this connection is plain; add [clusters.{}.tls], or \
              tls=true in connection_string",
@@ -351,7 +354,7 @@ impl Connector<'_> {
         ))
     }
 
-    fn plain_port(&self, route: Route<'_>) -> ConnError {
+    fn plain_port(&self, route: Route<'_>) -> ConnFailure {
         let remedy = match route.gateway {
             Some(_) => "start the gateway with --tls-cert and --tls-key",
             None => "enable TLS on the server",
@@ -364,7 +367,7 @@ impl Connector<'_> {
     }
 
     /// Names the fault and the key that corrects it.
-    fn refused(&self, route: Route<'_>, TlsError { fault, why }: &TlsError) -> ConnError {
+    fn refused(&self, route: Route<'_>, TlsError { fault, why }: &TlsError) -> ConnFailure {
         let table = format!("[clusters.{}.tls]", self.cluster.key);
         let said = match fault {
             TlsFault::WrongAuthority => format!(
@@ -390,17 +393,18 @@ impl Connector<'_> {
 }
 
 /// Keeps the more telling error: a permanent refusal, or else the newest.
-fn keep_error(kept: &mut ConnError, newest: ConnError) {
+fn keep_error(kept: &mut ConnFailure, newest: ConnFailure) {
     if !kept.is_refusal() {
         *kept = newest;
     }
 }
 
 /// Whether other credentials or authorities could cure the error.
-fn may_be_cured(error: &ConnError) -> bool {
-    matches!(error, ConnError::Login { .. }) || error.is_tls()
+fn may_be_cured(error: &ConnFailure) -> bool {
+    matches!(error, ConnFailure::Login { .. } | ConnFailure::UnknownProtocol { .. })
+        || error.is_tls()
 }
 
-fn unreachable(address: &str, why: String) -> ConnError {
-    ConnError::Dial { address: address.into(), why }
+fn unreachable(address: &str, why: String) -> ConnFailure {
+    ConnFailure::Dial { address: address.into(), why }
 }

@@ -20,7 +20,7 @@ use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::{Body, Client, Memory, Output, SocketId, handshake_header};
-use crate::shard::event::{ConnError, Place, Ticket};
+use crate::shard::event::{ConnFailure, Place, Ticket};
 use crate::time::Millis;
 
 /// A broker that belongs to one thread.
@@ -100,9 +100,9 @@ impl InProcessConn {
             let (socket, outcome) = match output {
                 Output::Open { socket, address } => (socket, self.log_in(client, socket, address)),
                 Output::Write { socket, frame, .. } => (socket, self.write(client, socket, frame)),
-                Output::Reset { socket } => (socket, Err(ConnError::Closed)),
+                Output::Reset { socket } => (socket, Err(ConnFailure::Closed)),
                 Output::Event(event) => {
-                    self.events.push(event);
+                    self.events.push_input(event);
                     continue;
                 }
                 Output::ConnEvent(_) | Output::Stray { .. } | Output::NodeUnreachable(_) => {
@@ -143,7 +143,7 @@ impl InProcessConn {
 
     /// Sends one frame and returns the reply.
     fn exchange(&self, socket: SocketId, frame: Outgoing) -> Outcome<(HeaderBytes, Bytes)> {
-        let connection = *self.connections.borrow().get(&socket).ok_or(ConnError::Closed)?;
+        let connection = *self.connections.borrow().get(&socket).ok_or(ConnFailure::Closed)?;
         let reply = self.broker.borrow_mut().exchange(connection, &frame);
         let reply = reply.ok_or_else(|| violation("the broker did not answer"))?;
         let (header, body) = reply.split_first().ok_or_else(|| violation("an empty reply"))?;
@@ -156,10 +156,10 @@ impl InProcessConn {
 }
 
 /// An error closes the socket.
-type Outcome<T = ()> = Result<T, ConnError>;
+type Outcome<T = ()> = Result<T, ConnFailure>;
 
-fn violation(why: &str) -> ConnError {
-    ConnError::Protocol(why.to_owned())
+fn violation(why: &str) -> ConnFailure {
+    ConnFailure::Protocol(why.to_owned())
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
     use crate::iggy_wire::Reply;
     use crate::iggy_wire::frame::OP_REGISTER;
     use crate::loopback::{Inside, Tally};
-    use crate::shard::event::{ConnId, Event, Failure};
+    use crate::shard::event::{ConnError, ConnId, Event, Failure};
 
     /// A broker that accepts logins and answers no other request.
     struct Mute(Inside);

@@ -27,7 +27,7 @@ use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::shard::client::Memory;
 use crate::shard::cluster::nodes::{address_of, next_after};
-use crate::shard::event::{ConnError, Failure, Place, RequestError};
+use crate::shard::event::{CallError, ConnFailure, Failure, Place};
 
 /// The most requests without a reply on one link. A server of 0.9 queues 256 replies for a
 /// connection, and silently drops further ones.
@@ -61,23 +61,23 @@ impl Link {
     }
 
     /// Sends one request, over a new connection if there is none.
-    pub async fn ask(&mut self, request: &Request) -> Result<Reply, RequestError> {
-        self.ask_within(request, REPLY_LIMIT).await
+    pub(crate) async fn request(&mut self, request: &Request) -> Result<Reply, CallError> {
+        self.request_within(request, REPLY_LIMIT).await
     }
 
-    /// Like `ask`, with another reply limit.
-    pub async fn ask_within(
+    /// Like [`Link::request`], with another reply limit.
+    pub(crate) async fn request_within(
         &mut self,
         request: &Request,
         limit: u32,
-    ) -> Result<Reply, RequestError> {
+    ) -> Result<Reply, CallError> {
         let answer = self.shared.call_within(&Call::Plain(request.clone()), limit).await;
         self.place = self.shared.place();
-        answer.map(into_reply)
+        answer.map(Answer::into_reply)
     }
 
-    /// Like `ask`, for any call.
-    pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, RequestError> {
+    /// Like [`Link::request`], for any call.
+    pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, CallError> {
         self.shared.call(call).await
     }
 
@@ -124,7 +124,7 @@ struct LinkState {
     unreachable: Option<Arc<str>>,
     failed_dials: u64,
     /// Why the latest dial has failed, if it has.
-    dial_error: Option<RequestError>,
+    dial_error: Option<CallError>,
     /// On 0.9, the links that store offsets at other nodes, by address.
     attached: BTreeMap<Arc<str>, Rc<SharedLink>>,
 }
@@ -177,7 +177,7 @@ impl SharedLink {
 
     /// Sends one call, over a new connection if there is none. Group memberships end with the
     /// connection, without notice.
-    pub async fn call(&self, call: &Call) -> Result<Answer, RequestError> {
+    pub async fn call(&self, call: &Call) -> Result<Answer, CallError> {
         let limit = match call {
             Call::Plain(Request::Streams | Request::Topics { .. })
             | Call::FirstSince { .. }
@@ -196,7 +196,7 @@ impl SharedLink {
     }
 
     /// Like [`SharedLink::call`], with this reply limit.
-    pub async fn call_within(&self, call: &Call, limit: u32) -> Result<Answer, RequestError> {
+    pub async fn call_within(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {
         let is_store = matches!(call, Call::StoreOffset { .. });
         let failed_dials = self.state.borrow().failed_dials;
         let mut _change_turn = None;
@@ -211,7 +211,7 @@ impl SharedLink {
             let session = self.connect(failed_dials).await?;
             let searches = self.leader_searches.get();
             let answer = session.call(call.clone(), limit, permit).await;
-            let is_lost = matches!(answer, Err(RequestError::Failed(Failure::Lost)));
+            let is_lost = matches!(answer, Err(CallError::Failed(Failure::Lost)));
             if is_lost && call.is_read() && session.had_oversize_reply() {
                 // The reply to another request has ended the connection, and that request fails.
                 continue;
@@ -225,9 +225,9 @@ impl SharedLink {
     }
 
     /// Sends a query over the current connection, and returns the reply's body.
-    pub async fn query(&self, query: &Query) -> Result<Bytes, RequestError> {
+    pub async fn query(&self, query: &Query) -> Result<Bytes, CallError> {
         let permit = self.permit().await;
-        let session = self.usable_session().ok_or(RequestError::Failed(Failure::Lost))?;
+        let session = self.usable_session().ok_or(CallError::Failed(Failure::Lost))?;
         session.query(query, REPLY_LIMIT, permit).await
     }
 
@@ -251,7 +251,7 @@ impl SharedLink {
     /// On 0.9 only the metadata leader takes a join, and only the partition's primary a store. A
     /// connection to the primary therefore borrows this session's membership. `None` if the
     /// cluster names no other node; its edge releases never do.
-    async fn store_at_primary(&self, call: &Call) -> Option<Result<Answer, RequestError>> {
+    async fn store_at_primary(&self, call: &Call) -> Option<Result<Answer, CallError>> {
         let query = call.route_query().filter(|_| !self.needs_logout())?;
         let (primary, attach) = offset_route(&self.query(&query).await.ok()?).ok()?;
         let place = self.place()?;
@@ -264,7 +264,7 @@ impl SharedLink {
             link.call_within(call, REPLY_LIMIT).await.map(|_| Answer::Done)
         };
         // The cluster is reachable, and its other primaries may be.
-        Some(stored.await).filter(|stored| !matches!(stored, Err(RequestError::Unreachable(_))))
+        Some(stored.await).filter(|stored| !matches!(stored, Err(CallError::Unreachable(_))))
     }
 
     async fn attached_link(&self, address: Arc<str>) -> Rc<SharedLink> {
@@ -311,17 +311,17 @@ impl SharedLink {
     }
 
     async fn hang_up(&self) {
-        if self.end_session().await != Some(ConnError::Closed) && self.memory.sessions() > 0 {
+        if self.end_session().await != Some(ConnFailure::Closed) && self.memory.sessions() > 0 {
             // A lost connection has left its session, which a new one binds and logs out.
             self.open().end().await;
         }
     }
 
     /// Ends the current connection, if there is one, and returns the cause of its end.
-    async fn end_session(&self) -> Option<ConnError> {
+    async fn end_session(&self) -> Option<ConnFailure> {
         let session = self.state.borrow_mut().session.take()?;
         let cause = session.end().await;
-        if cause != ConnError::Closed {
+        if cause != ConnFailure::Closed {
             self.state.borrow_mut().node.clone_from(&self.home);
         }
         Some(cause)
@@ -337,7 +337,7 @@ impl SharedLink {
 
     /// The connection, which is dialled if there is none. A caller that has waited since before a
     /// dial failed shares that failure, so that a silent node costs all callers one timeout.
-    async fn connect(&self, failed_dials: u64) -> Result<Rc<Session>, RequestError> {
+    async fn connect(&self, failed_dials: u64) -> Result<Rc<Session>, CallError> {
         let _turn = self.dial_turn.acquire().await;
         if let Some(session) = self.usable_session() {
             return Ok(session);
@@ -359,11 +359,11 @@ impl SharedLink {
         dialled
     }
 
-    async fn dial(&self) -> Result<Rc<Session>, RequestError> {
+    async fn dial(&self) -> Result<Rc<Session>, CallError> {
         self.end_session().await;
         let session = self.open();
         self.state.borrow_mut().session = Some(session.clone());
-        let place = session.logged_in().await.map_err(RequestError::Unreachable)?;
+        let place = session.logged_in().await.map_err(CallError::Unreachable)?;
         self.state.borrow_mut().place = Some(place);
         self.check_leader(&session).await?;
         session.admit();
@@ -371,7 +371,7 @@ impl SharedLink {
     }
 
     /// Checks that an advertised leader belongs to this cluster.
-    async fn check_leader(&self, session: &Session) -> Result<(), RequestError> {
+    async fn check_leader(&self, session: &Session) -> Result<(), CallError> {
         let is_known = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
         };
@@ -387,27 +387,22 @@ impl SharedLink {
         let why = "reports other cluster members than the node that named it as the leader: it \
             belongs to another cluster; correct what the nodes advertise, or name every node in \
             addresses";
-        Err(RequestError::Unreachable(ConnError::Dial {
+        Err(CallError::Unreachable(ConnFailure::Dial {
             address: node.to_string(),
             why: why.into(),
         }))
     }
 }
 
-async fn ask_roster(session: &Session) -> Result<Vec<Node>, RequestError> {
+async fn ask_roster(session: &Session) -> Result<Vec<Node>, CallError> {
     let answer = session.call(Call::Plain(Request::ClusterMetadata), REPLY_LIMIT, None).await?;
-    Ok(if let Reply::Cluster(roster) = into_reply(answer) { roster } else { Vec::new() })
-}
-
-/// The reply to a plain request. Any other answer counts as a reply of another kind.
-pub(crate) fn into_reply(answer: Answer) -> Reply {
-    if let Answer::Plain(reply) = answer { reply } else { Reply::Done }
+    Ok(if let Reply::Cluster(roster) = answer.into_reply() { roster } else { Vec::new() })
 }
 
 /// The server's error, if it has refused the request.
-pub(crate) fn refusal<T>(result: &Result<T, RequestError>) -> Option<ServerError> {
+pub(crate) fn refusal<T>(result: &Result<T, CallError>) -> Option<ServerError> {
     match result {
-        Err(RequestError::Failed(Failure::Refused(code))) => Some(ServerError { code: *code }),
+        Err(CallError::Failed(Failure::Refused(code))) => Some(ServerError { code: *code }),
         _ => None,
     }
 }

@@ -9,16 +9,16 @@ use super::stream::Stream;
 use super::traffic::write_frame;
 use crate::config::Credentials;
 use crate::shard::client::handshake_header;
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 
 /// The intake holds what arrived after the server's answer.
 pub(super) async fn open(
     shared: &Rc<Shared>,
     socket: &Socket,
     address: &str,
-) -> Result<Opened<Intake>, ConnError> {
+) -> Result<Opened<Intake>, ConnFailure> {
     let (cluster, resolver) = (&*shared.dial.cluster, &*shared.dial.resolver);
-    let lost = |error: std::io::Error| ConnError::Lost(format!("{address}: {error}"));
+    let lost = |error: std::io::Error| ConnFailure::Lost(format!("{address}: {error}"));
     let log_in = async |stream: &mut Stream, credentials: &Credentials| {
         // A block of a gateway can take long on a slow link, and its arrival is not silence.
         let (listener, id) = (shared.clone(), socket.id);

@@ -19,11 +19,11 @@ use super::socket::{SocketOptions, Target};
 use super::transport::{ALERT, HANDSHAKE};
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader, ServerHeader};
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 
 /// One question to a port. Without a clear answer within `limit`, the result is false.
 pub(super) struct Probe<'a> {
-    pub task: &'a ConnTask<ConnError>,
+    pub task: &'a ConnTask<ConnFailure>,
     pub to: SocketAddr,
     pub limit: Duration,
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use crate::shard::event::{Event, Input};
+use crate::shard::event::Input;
 
 /// The most inputs that one step of a shard takes from its queue.
 pub(crate) const STEP_INPUTS: usize = 1024;
@@ -21,11 +21,7 @@ pub struct EventQueue {
 }
 
 impl EventQueue {
-    /// Adds an event and wakes the reader.
-    pub fn push(&self, event: Event) {
-        self.push_input(Input::Event(event));
-    }
-
+    /// Adds an input and wakes the reader.
     pub(crate) fn push_input(&self, input: Input) {
         self.inputs.borrow_mut().push_back(input);
         self.wake();
@@ -42,18 +38,12 @@ impl EventQueue {
         !self.inputs.borrow().is_empty()
     }
 
-    /// The next event. Other inputs before it are dropped.
-    fn pop(&self) -> Option<Event> {
-        loop {
-            if let Input::Event(event) = self.inputs.borrow_mut().pop_front()? {
-                return Some(event);
-            }
-        }
+    pub(crate) fn has_input_where(&self, is_wanted: impl Fn(&Input) -> bool) -> bool {
+        self.inputs.borrow().iter().any(is_wanted)
     }
 
-    /// Adds several.
-    pub fn extend(&self, events: impl IntoIterator<Item = Event>) {
-        events.into_iter().for_each(|event| self.push(event));
+    pub(crate) fn pop_input(&self) -> Option<Input> {
+        self.inputs.borrow_mut().pop_front()
     }
 
     /// Wakes the reader without an event: something outside the queue changed.
@@ -63,30 +53,12 @@ impl EventQueue {
         }
     }
 
-    /// Moves up to `limit` events to the end of `into`.
-    pub fn take_into(&self, into: &mut Vec<Event>, limit: usize) {
-        into.extend(std::iter::from_fn(|| self.pop()).take(limit));
-    }
-
-    /// True when no event waits.
-    pub fn is_empty(&self) -> bool {
-        !self.inputs.borrow().iter().any(|input| matches!(input, Input::Event(_)))
-    }
-
     /// Registers the waker of the single reader.
     pub fn register(&self, reader: &Waker) {
         self.reader.set(Some(reader.clone()));
     }
 
-    /// Waits for the next event. Other inputs before it are dropped.
-    pub async fn next(&self) -> Event {
-        loop {
-            if let Input::Event(event) = self.next_input().await {
-                return event;
-            }
-        }
-    }
-
+    /// Waits for the next input.
     pub(crate) async fn next_input(&self) -> Input {
         poll_fn(|cx| match self.inputs.borrow_mut().pop_front() {
             Some(input) => Poll::Ready(input),
@@ -103,31 +75,14 @@ impl EventQueue {
 mod tests {
     use super::*;
     use crate::batch::FeedId;
-    use crate::shard::event::{Command, FromControl, Output};
 
     #[test]
     fn a_step_takes_a_limited_number_of_inputs_in_the_order_of_arrival() {
         let (queue, mut step) = (EventQueue::default(), Vec::new());
-        queue.push(Event::Control(FromControl::Drain));
+        queue.push_input(Input::Drain);
         (0..STEP_INPUTS).for_each(|_| queue.push_input(Input::Release(FeedId(0))));
         queue.take_inputs(&mut step);
-        assert!(matches!(step[..], [Input::Event(_), Input::Release(_), ..]));
+        assert!(matches!(step[..], [Input::Drain, Input::Release(_), ..]));
         assert_eq!((step.len(), queue.has_inputs()), (STEP_INPUTS, true));
-    }
-
-    #[test]
-    fn a_reader_of_events_sees_no_other_input() {
-        let (queue, mut events) = (EventQueue::default(), Vec::new());
-        queue.push_input(Input::Release(FeedId(0)));
-        assert!(queue.is_empty());
-        queue.extend([FromControl::Drain, FromControl::Drain].map(Event::Control));
-        queue.take_into(&mut events, 1);
-        assert_eq!((events.len(), queue.is_empty()), (1, false));
-    }
-
-    #[test]
-    fn no_private_variant_makes_the_queues_wider() {
-        let sizes = (size_of::<Input>(), size_of::<Output>());
-        assert_eq!(sizes, (size_of::<Event>(), size_of::<Command>()), "box a rare variant");
     }
 }

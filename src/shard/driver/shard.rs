@@ -37,7 +37,7 @@ pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::shard::client::Memory;
 use crate::shard::event::{
-    Command, ConnError, ConnId, Event, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Wake,
+    ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Wake,
 };
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
@@ -270,7 +270,9 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                 ShardCommand::Shared(SharedSave { source, generation, image }, result) => {
                     match result {
                         Ok(()) => self.save(source, generation, image),
-                        result => self.events.push(Event::Persisted { source, generation, result }),
+                        result => {
+                            self.events.push_input(Input::Persisted { source, generation, result })
+                        }
                     }
                 }
                 ShardCommand::Stop => return ControlFlow::Break(()),
@@ -308,8 +310,8 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         let mut removes = false;
         for input in &self.batch {
             match input {
-                Input::Event(Event::ConnDown { conn, .. }) => drop(self.conns.remove(conn)),
-                Input::Event(Event::Pg { conn, event: PgEvent::Down(_) }) => {
+                Input::ConnDown { conn, .. } => drop(self.conns.remove(conn)),
+                Input::Pg { conn, event: PgEvent::Down(_) } => {
                     self.pg_conns.remove(conn);
                 }
                 Input::Remove(..) | Input::Release(_) => removes = true,
@@ -321,28 +323,13 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
 
     fn perform(&mut self, output: Output) {
         match output {
-            Output::Command(command) => self.execute(command),
-            Output::Wait(conn, command) => {
-                // A wait starts only on a slot that is up, and only a socket can wait.
-                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
-                    conn.wait(command);
-                }
-            }
+            Output::Wait(conn, command) => self.with_socket(conn, |conn| conn.wait(command)),
             Output::IdlePing(conn, silence) => {
-                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
-                    conn.set_idle_ping(silence);
-                }
+                self.with_socket(conn, |conn| conn.set_idle_ping(silence))
             }
-            Output::Scan(conn) => {
-                if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
-                    conn.scan_polls();
-                }
-            }
+            Output::ScanPolls(conn) => self.with_socket(conn, Conn::scan_polls),
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
-            }
-            Output::Transfers(report) => {
-                self.outbox.push_back(ShardMessage::Transfers(report).into());
             }
             Output::Removed(removed) => {
                 self.workers.retain(|feed, _| !removed.feeds.contains(feed));
@@ -350,53 +337,56 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                 own.for_each(|(_, conn)| conn.close());
                 self.removed.push(removed);
             }
-            Output::Released(feed) => self.outbox.push_back(ShardMessage::Released(feed).into()),
-        }
-    }
-
-    fn execute(&mut self, command: Command) {
-        match command {
-            Command::Connect { conn, cluster, node } => self.connect(conn, &cluster, node),
-            Command::Close { conn } => {
+            Output::Connect { conn, cluster, node } => self.connect(conn, &cluster, node),
+            Output::Close { conn } => {
                 if let Some(conn) = self.conns.get(&conn) {
                     conn.close();
                 }
             }
-            Command::Request { conn, ticket, request, reply_limit, timeout } => {
+            Output::Request { conn, ticket, request, reply_limit, timeout } => {
                 match self.conns.get(&conn) {
                     Some(conn) => conn.request(ticket, &request, reply_limit, timeout),
                     // The connection has ended, and the pipeline has not seen that event yet.
-                    None => self.events.push(Event::Replied { ticket, result: Err(Failure::Lost) }),
+                    None => self.events.push_input(Input::replied(ticket, Err(Failure::Lost))),
                 }
             }
-            Command::Persist { source, generation, image } => {
+            Output::Persist { source, generation, image } => {
                 if self.fence.is_shared(&source) {
                     let save = ShardMessage::Save(SharedSave { source, generation, image });
                     return self.outbox.push_back(save.into());
                 }
                 self.save(source, generation, image);
             }
-            Command::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
+            Output::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
                 let (events, resolver) = (self.events.clone(), self.resolver.clone());
                 let dial = PgDial { conn, plan, replication, events, resolver };
                 let previous = self.pg_conns.insert(conn, PgConn::open(dial));
                 assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
             }
-            Command::Pg { conn, command } => {
+            Output::Pg { conn, command } => {
                 // A missing connection has ended, and the pipeline has not seen that event yet.
                 if let Some(conn) = self.pg_conns.get(&conn) {
                     conn.command(command);
                 }
             }
-            Command::Spill { feed, op } => self.spills.push(feed, op),
-            Command::Control(it) => self.outbox.push_back(ShardMessage::Pipeline(it).into()),
+            Output::Spill { feed, op } => self.spills.push(feed, op),
+            Output::ToControl(message) => self.outbox.push_back(message.into()),
+        }
+    }
+
+    /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
+    /// has no long polls, pings or partial reads.
+    fn with_socket(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
+        if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+            act(conn);
         }
     }
 
     fn connect(&mut self, conn: ConnId, cluster: &Arc<str>, node: Option<Arc<str>>) {
         let Some(plan) = self.clusters.get(cluster) else {
             let (address, why) = (cluster.to_string(), "no such cluster in the plan".to_owned());
-            self.events.push(Event::ConnDown { conn, cause: ConnError::Dial { address, why } });
+            self.events
+                .push_input(Input::ConnDown { conn, cause: ConnFailure::Dial { address, why } });
             return;
         };
         let dial = Dial {
@@ -437,7 +427,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                 }
             }
             saving.set(saving.get() - 1);
-            events.push(Event::Persisted { source, generation, result });
+            events.push_input(Input::Persisted { source, generation, result });
         });
     }
 

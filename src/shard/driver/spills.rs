@@ -4,7 +4,7 @@
 //! <state_dir>/<feed>.<xid>.spill   0600, never read after a restart
 //! ```
 //! One task of the shard performs the operations in order, each answered by
-//! [`Event::Spilled`]. No spill file outlives the connection it was written for, so nothing here
+//! [`Input::Spilled`]. No spill file outlives the connection it was written for, so nothing here
 //! is synced; what a killed daemon left is removed when the next one starts.
 
 use std::cell::RefCell;
@@ -21,7 +21,7 @@ use super::notify::Notify;
 use super::queue::EventQueue;
 use crate::batch::FeedId;
 use crate::ingest::postgres::row::Spill;
-use crate::shard::event::Event;
+use crate::shard::event::Input;
 use crate::statefile::store::MODE;
 
 /// The queue of the spill task.
@@ -78,7 +78,7 @@ async fn run(inner: Rc<Inner>) {
             Spill::Drop { xid } => drop_file(&path(xid)).await,
         };
         let result = result.map_err(|error| format!("spill file: {error}"));
-        inner.events.push(Event::Spilled { feed, result });
+        inner.events.push_input(Input::Spilled { feed, result });
     }
 }
 
@@ -126,10 +126,8 @@ mod tests {
 
     async fn end(events: &EventQueue) -> Result<Vec<u8>, String> {
         loop {
-            let mut batch = Vec::new();
-            events.take_into(&mut batch, 1);
-            match batch.pop() {
-                Some(Event::Spilled { result, .. }) => return result,
+            match events.pop_input() {
+                Some(Input::Spilled { result, .. }) => return result,
                 Some(other) => panic!("{other:?}"),
                 None => monoio::time::sleep(Duration::from_millis(1)).await,
             }

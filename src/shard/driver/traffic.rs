@@ -21,7 +21,7 @@ use crate::iggy_wire::Verify;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::Body;
-use crate::shard::event::{ConnError, Input};
+use crate::shard::event::ConnFailure;
 
 /// Runs the socket to its end and closes it.
 pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, intake: Intake) {
@@ -44,7 +44,7 @@ async fn read_all(
     while !socket.task.is_ending() {
         if let Err(error) = read_one(shared, socket, stream, &mut intake).await {
             shared.read_meter(socket);
-            socket.task.fail(ConnError::Lost(error.to_string()));
+            socket.task.fail(ConnFailure::Lost(error.to_string()));
         }
     }
 }
@@ -72,10 +72,8 @@ async fn read_one(
                 && let Some(at) = shared.drive(|client, _| client.records_at(id)) =>
         {
             let (body, scanned) = read_scanned(stream, intake, at..len, progress).await?;
-            if let Some(scanned) = scanned {
-                shared.dial.events.push_input(Input::Scanned(Box::new(scanned)));
-            }
-            shared.drive(|client, now| client.handle_body(now, id, body));
+            let scanned = scanned.map(Box::new);
+            shared.drive(|client, now| client.handle_scanned_body(now, id, body, scanned));
         }
         Body::Read(len) => {
             let body = intake.body(stream, len, progress).await?;
@@ -129,7 +127,7 @@ async fn write_all(shared: &Rc<Shared>, socket: &Socket, stream: &mut impl Async
             Ok(bytes) => shared.drive(|client, now| {
                 batch.advance(bytes, |number| client.handle_written(now, *id, number, true));
             }),
-            Err(error) => task.fail(ConnError::Lost(error.to_string())),
+            Err(error) => task.fail(ConnFailure::Lost(error.to_string())),
         }
     }
 }

@@ -15,7 +15,8 @@ use super::dead_letter::{DeadLetters, Progress};
 use super::parts::{Flow, Parts, Transition, fail};
 use crate::config::BadRecordPolicy;
 use crate::iggy_wire::Reply;
-use crate::shard::event::{Failure, Output, ToControl};
+use crate::shard::event::{Failure, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
@@ -282,5 +283,5 @@ fn note(parts: &mut Parts, ctx: &mut Ctx<'_>, text: &str) {
     parts.ledger.error(text);
     let text = format!("{} partition {}: {text}", parts.topic.upstream, parts.partition);
     let source = parts.plan.key.clone();
-    ctx.out.push(Output::control(ToControl::Note { source, unusual: true, text }));
+    ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual: true, text }));
 }

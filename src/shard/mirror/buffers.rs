@@ -6,7 +6,8 @@
 
 use super::compare::COMPARE_BYTES;
 use crate::batch::FeedId;
-use crate::shard::event::{Output, ToControl};
+use crate::shard::event::Output;
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::budget::{LARGE_SLOT, Reservation};
 use crate::shard::pipeline::conns::TOPIC_REPLY;
 use crate::shard::pipeline::context::Ctx;
@@ -112,7 +113,7 @@ impl Buffers {
 
     pub fn request_slot(&mut self, ctx: &mut Ctx<'_>) {
         if self.slot == LargeSlot::None {
-            ctx.out.push(Output::control(ToControl::LargeSlotWanted { feed: self.feed }));
+            ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
         if !self.has_slot() {
             self.slot = LargeSlot::Requested;
@@ -137,7 +138,9 @@ impl Buffers {
         match self.slot {
             LargeSlot::Held => {
                 ctx.budget.hold_slot(&mut self.polls, None);
-                ctx.out.push(Output::control(ToControl::LargeSlotReleased { feed: self.feed }));
+                ctx.out.push(Output::ToControl(ShardMessage::OversizePermitReleased {
+                    feed: self.feed,
+                }));
                 self.slot = LargeSlot::None;
             }
             LargeSlot::Requested => self.slot = LargeSlot::Withdrawn,

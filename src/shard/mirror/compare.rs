@@ -16,8 +16,8 @@ use super::tail::{Hole, Tail};
 use crate::batch::{Fingerprint, OffsetMap, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
 /// The most messages that are compared.

@@ -22,8 +22,9 @@ use crate::iggy_wire::{MessageView, Relay, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::shard::cluster::nodes::{Nodes, next_after};
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{Purpose, Reach, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{Reach, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 
 /// Of this many sends without an answer, the last one is a description. If that gets no answer
 /// either, the topic is at fault, and the message is tried again.

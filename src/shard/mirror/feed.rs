@@ -19,10 +19,12 @@ use super::watch::Watched;
 use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
 use crate::iggy_wire::Reply;
-use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, ToControl};
+use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::buffer_wait::BufferWait;
-use crate::shard::pipeline::conns::{Conns, Purpose, Waiter};
+use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
 use crate::statefile::control::Doubt;
@@ -266,7 +268,7 @@ impl Feed {
                 parts.leader.restart_at_configured();
                 self.leave(ctx, Stage::Recreating);
                 let feed = self.parts.id;
-                ctx.out.push(Output::control(ToControl::EnsureDestination { feed }));
+                ctx.out.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
             }
             Transition::Fail(reason, detail) => {
                 if let Some(doubt) = doubt_of(reason.code, reason.advice) {
@@ -405,7 +407,7 @@ impl Feed {
         }
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
         self.parts.release_abandoned(ctx);
         if conn == self.parts.down() {
             self.resume.purge.handle_conn_down(cause.is_fault());
@@ -521,7 +523,7 @@ impl Feed {
     pub fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
         self.identify_destination(ctx);
         let (feed, began_in) = (self.parts.id, self.entry().map(|it| it.downstream_created_at));
-        ctx.out.push(Output::control(ToControl::DestinationReleased { feed, began_in }));
+        ctx.out.push(Output::ToControl(ShardMessage::DestinationReleased { feed, began_in }));
     }
 
     /// The control thread has seen a destination topic with this creation time, or none.

@@ -9,8 +9,8 @@ use super::stop::OpenStop;
 use crate::batch::TopicName;
 use crate::iggy_wire::{PollFrom, Reply, Request};
 use crate::shard::event::Failure;
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 use crate::time::{Millis, Now};
 

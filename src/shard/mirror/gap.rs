@@ -15,8 +15,8 @@ use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::ingest::holes::is_first_after_crash;
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
 /// The next poll that explains a jump.

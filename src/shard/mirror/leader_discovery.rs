@@ -18,8 +18,9 @@ use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
 use crate::shard::event::{ConnId, Failure, Place};
-use crate::shard::pipeline::conns::{Purpose, Reach, TOPIC_REPLY};
+use crate::shard::pipeline::conns::{Reach, TOPIC_REPLY};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
 /// How many silent nodes a status detail names.

@@ -18,8 +18,8 @@ use super::parts::{Flow, Parts, describe_offset, fail, hold, records_of};
 use crate::config::{InitialOffset, OnNonemptyDestination};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::statefile::LastMessage;
 use crate::status::reason;
 

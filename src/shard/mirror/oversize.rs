@@ -5,7 +5,8 @@
 use super::parts::Parts;
 use crate::batch::SourceKey;
 use crate::fanout::send_limit::{Resets, SMALL_SEND};
-use crate::shard::event::{ConnError, Output, ToControl};
+use crate::shard::event::{ConnFailure, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::{Condition, Status, reason};
@@ -23,7 +24,7 @@ impl Oversize {
     pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>, source: &SourceKey) {
         self.resets.handle_ack(self.sent.0);
         if let Some((unusual, text)) = ctx.send_limit.handle_ack(self.sent.0) {
-            ctx.out.push(Output::control(ToControl::Note {
+            ctx.out.push(Output::ToControl(ShardMessage::Note {
                 source: source.clone(),
                 unusual,
                 text,
@@ -32,18 +33,18 @@ impl Oversize {
     }
 
     /// Whether the destination has closed the connection on a send that cannot be too large.
-    pub fn is_small_reset(&self, cause: &ConnError) -> bool {
-        self.is_lost && self.sent.0 <= SMALL_SEND && matches!(cause, ConnError::Lost(_))
+    pub fn is_small_reset(&self, cause: &ConnFailure) -> bool {
+        self.is_lost && self.sent.0 <= SMALL_SEND && matches!(cause, ConnFailure::Lost(_))
     }
 
     /// The connection to the destination has ended. Returns the detail for status if the size of a
     /// send is the likely cause.
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnError) -> Option<String> {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
         if cause.is_dial_failure() {
             self.resets = Resets::default();
             ctx.send_limit.handle_outage();
         }
-        if !std::mem::take(&mut self.is_lost) || !matches!(cause, ConnError::Lost(_)) {
+        if !std::mem::take(&mut self.is_lost) || !matches!(cause, ConnFailure::Lost(_)) {
             return None;
         }
         let (frame, messages) = self.sent;
@@ -58,7 +59,7 @@ impl Oversize {
 pub(super) fn condition(parts: &Parts, conns: &Conns, own: Condition) -> Condition {
     let Some(frame) = parts.oversize.resets.refused_message() else { return own };
     let is_reset = own.reason == reason::DESTINATION_UNREACHABLE.code
-        && matches!(conns.slot(parts.down()).failure, None | Some(ConnError::Lost(_)));
+        && matches!(conns.slot(parts.down()).down_cause, None | Some(ConnFailure::Lost(_)));
     let is_attempt = matches!(own.status, Status::Starting | Status::Running)
         || own.reason == reason::STALLED.code;
     if !is_reset && !is_attempt {

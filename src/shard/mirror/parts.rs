@@ -27,10 +27,11 @@ use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, Failure, FeedSpec, Output, Ticket};
-use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, TOPIC_REPLY, Waiter, look_up};
+use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output, Ticket};
+use crate::shard::pipeline::conns::{ConnOptions, Side, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
+use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -265,7 +266,7 @@ impl Parts {
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
         }
         if purpose == Purpose::Poll && self.plan.verify_checksums && limit > PIECE as u64 {
-            ctx.out.push(Output::Scan(conn));
+            ctx.out.push(Output::ScanPolls(conn));
         }
         let waiter = Waiter { feed: self.id, round: self.round, purpose };
         self.latest_ticket = ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
@@ -394,7 +395,7 @@ impl Parts {
     }
 
     /// The primary behind `conn` cannot be reached. Returns the reason to report.
-    pub fn miss_primary(&mut self, conn: ConnId, cause: &ConnError) -> Reason {
+    pub fn miss_primary(&mut self, conn: ConnId, cause: &ConnFailure) -> Reason {
         let side = self.side_of(conn);
         let reason = cause.reason(match side {
             Side::Upstream => reason::UPSTREAM_UNREACHABLE,

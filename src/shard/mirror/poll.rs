@@ -18,9 +18,9 @@ use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
 use crate::shard::pipeline::buffer_wait::BufferWait;
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
@@ -376,7 +376,7 @@ impl Poller {
         parts.rtt.handle_poll(bytes);
         self.latest_reply = bytes;
         let outcome = if answered == asked {
-            parts.reader.handle_reply(ctx.now.mono, polled, ctx.conns.scanned.take())
+            parts.reader.handle_reply(ctx.now.mono, polled, ctx.reply_scan.take())
         } else {
             Outcome::Wrong(format!(
                 "polled partition {asked}, but the reply is for partition {answered}"

@@ -16,8 +16,9 @@ use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
 use crate::ingest::iggy::Fetched;
 use crate::pacing::RANGE_BYTES;
 use crate::shard::event::{ConnId, Failure, Ticket};
-use crate::shard::pipeline::conns::{ConnOptions, Purpose, Side, UPSTREAM_CONNECTIONS};
+use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
@@ -294,7 +295,7 @@ impl ReadAhead {
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
                 let (time, bytes) = (range.asked_at..ctx.now.mono, polled.body_len());
-                let fetched = Fetched::new(&parts.reader, time, polled, ctx.conns.scanned.take());
+                let fetched = Fetched::new(&parts.reader, time, polled, ctx.reply_scan.take());
                 fetched.map(|it| (range.bytes.min(bytes + it.overhead()), it))
             }
             _ => None,

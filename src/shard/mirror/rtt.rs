@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::fanout::send_size::SendSize;
-use crate::shard::pipeline::conns::Purpose;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::time::Now;
 
 /// Feeds with a shorter round trip can take turns at the buffers without leaving the path idle.

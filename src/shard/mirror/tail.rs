@@ -12,8 +12,8 @@ use super::parts::{Flow, Parts, hold, records_of};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::{LastBelow, is_first_after_crash};
-use crate::shard::pipeline::conns::Purpose;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
 #[derive(Clone, Copy, Debug)]

@@ -25,9 +25,10 @@ use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::iggy::ACTIVE_FOR;
 use crate::shard::event::{Failure, Output, Wake};
-use crate::shard::pipeline::conns::{Conns, Purpose, TOPIC_REPLY, Waiter, look_up};
+use crate::shard::pipeline::conns::{Conns, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::feeds::Feeds;
 use crate::shard::pipeline::reserve::{Reserve, Use};
+use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::shard::wait::{WaitId, Waited};
 use crate::time::Millis;
 
@@ -138,7 +139,7 @@ impl WatchCtx<'_> {
 pub(crate) fn loan_for(purpose: Purpose) -> Use {
     match purpose {
         Purpose::Watch => Use::Watch,
-        Purpose::List => Use::List,
+        Purpose::ListTopics => Use::List,
         _ => Use::Look,
     }
 }
@@ -338,7 +339,7 @@ impl Watches {
             let Some(id) = self.stale.pop_front() else { break };
             let feed = cx.feed(id).map(|it| (it.parts.up, look_up(&it.parts.topic.upstream)));
             if let Some((_, lookup)) = feed.filter(|(up, _)| cx.conns.is_up(*up)) {
-                cx.request(id, lookup, Purpose::Look, TOPIC_REPLY);
+                cx.request(id, lookup, Purpose::InactiveLookup, TOPIC_REPLY);
             }
         }
         self.lag_lookup_at = cx.now + if self.stale.is_empty() { LAG_STALE_AFTER } else { RETRY };
@@ -415,7 +416,8 @@ impl Watches {
             return Listing::Unavailable;
         }
         let request = Request::Topics { stream: key.1.clone() };
-        let is_sent = !list.is_in_flight && cx.request(feed, request, Purpose::List, list.limit);
+        let is_sent =
+            !list.is_in_flight && cx.request(feed, request, Purpose::ListTopics, list.limit);
         if is_sent {
             list.is_in_flight = true;
             list.requested_at = cx.now;
@@ -436,7 +438,7 @@ impl Watches {
     ) {
         let Some(key) = cx.feed(to.feed).map(|feed| feed.key()) else { return };
         match (to.purpose, reply) {
-            (Purpose::List, reply) => self.handle_list(cx.now, &(key.0, key.1.stream), reply),
+            (Purpose::ListTopics, reply) => self.handle_list(cx.now, &(key.0, key.1.stream), reply),
             (Purpose::Watch, Ok(Reply::Topic(info))) => self.handle_lookup(cx, &key, info),
             (Purpose::Watch, _) => self.handle_lookup(cx, &key, None),
             (_, Ok(Reply::Topic(Some(info)))) if !cx.draining => update_lag(cx, &key, &info),

@@ -4,23 +4,20 @@
 //! slot for its work, or *visits* one to query another node. A slot without users or visitors is
 //! closed and can be reused for another node. A *pooled* slot stays open for a time without them.
 
-mod waiter;
-
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::waiter::{Purpose, Waiter};
 use super::paths::{PathId, Paths};
+use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
-use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::event::{Command, ConnError, ConnId, Failure, Output, Place, Ticket};
+use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
 use crate::time::{Millis, Now};
 
@@ -107,6 +104,8 @@ pub struct Slot {
     /// Requests without a reply.
     pub(crate) in_flight: u32,
     /// Why it is down, if it failed since it was last up.
+    pub(crate) down_cause: Option<ConnFailure>,
+    /// Why the connection is down, if it has failed since it was last up.
     pub failure: Option<ConnError>,
     /// The peer of the last successful dial.
     place: Option<Place>,
@@ -137,14 +136,12 @@ pub struct Conns {
     /// The sources that must not send, because the daemon's lease has run out.
     fenced: BTreeSet<SourceKey>,
     slots: Vec<Slot>,
-    waiting: HashMap<Ticket, (ConnId, Waiter)>,
+    waiting: HashMap<Ticket, (ConnId, waiter::Waiter)>,
     last_ticket: u64,
     /// Why these requests have not reached their primaries.
-    no_primary: BTreeMap<Ticket, ConnError>,
+    no_primary: BTreeMap<Ticket, ConnFailure>,
     /// The request that was answered last.
     answered: Option<Ticket>,
-    /// The scan of the reply that is being delivered.
-    pub(crate) scanned: Option<Box<Scanned>>,
     pub(crate) paths: Paths,
     /// The pings of [`Conns::ping_before_poll`] that are in flight.
     pings: BTreeSet<Ticket>,
@@ -261,7 +258,7 @@ impl Conns {
             slot.pooled_until = None;
             if matches!(slot.state, State::Dialling | State::Up { .. }) {
                 slot.state = State::Closing { proven: false };
-                out.push(Output::Command(Command::Close { conn: conn_of(index) }));
+                out.push(Output::Close { conn: conn_of(index) });
             }
             are_down &= matches!(slot.state, State::Down { .. });
         }
@@ -302,7 +299,7 @@ impl Conns {
     /// Whether the slot can take requests.
     pub fn reach(&self, conn: ConnId, now: Millis) -> Reach {
         let slot = self.slot(conn);
-        match (&slot.state, &slot.failure) {
+        match (&slot.state, &slot.down_cause) {
             (State::Up { .. }, _) => Reach::Up,
             (State::Down { dial_at }, Some(why)) if *dial_at > now => {
                 Reach::Failed(why.to_string())
@@ -435,7 +432,7 @@ impl Conns {
             }
             slot.state = State::Dialling;
             let (cluster, node) = (slot.cluster.key.clone(), slot.node.clone());
-            out.push(Output::Command(Command::Connect { conn: conn_of(index), cluster, node }));
+            out.push(Output::Connect { conn: conn_of(index), cluster, node });
         }
         next
     }
@@ -453,21 +450,28 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         slot.is_near = is_near;
         slot.state = State::Up { proven: false };
-        slot.failure = None;
+        slot.set_down_cause(None);
         slot.place = Some(place);
         slot.roster = Roster::Unasked;
         slot.names_primaries = true;
     }
 
     /// A slot went down. It is dialled again at once only if we closed a working connection.
-    pub fn down(&mut self, conn: ConnId, cause: ConnError, now: Millis, rng: &mut fastrand::Rng) {
+    pub(crate) fn handle_down(
+        &mut self,
+        conn: ConnId,
+        cause: ConnFailure,
+        now: Millis,
+        rng: &mut fastrand::Rng,
+    ) {
         let slot = &mut self.slots[conn.0 as usize];
         let ours = !cause.is_fault();
         let proven =
             matches!(slot.state, State::Up { proven: true } | State::Closing { proven: true });
         let wait = if ours && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
         slot.state = State::Down { dial_at: now + wait };
-        (slot.failure, slot.pooled_until) = ((!ours).then_some(cause), None);
+        slot.set_down_cause((!ours).then_some(cause));
+        slot.pooled_until = None;
     }
 
     /// Resets the back-off after a successful request.
@@ -484,7 +488,7 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         if let State::Up { proven } = slot.state {
             slot.state = State::Closing { proven };
-            out.push(Output::Command(Command::Close { conn }));
+            out.push(Output::Close { conn });
         }
     }
 
@@ -494,20 +498,20 @@ impl Conns {
         conn: ConnId,
         request: Request,
         reply_limit: u64,
-        waiter: Waiter,
+        waiter: waiter::Waiter,
         out: &mut Vec<Output>,
     ) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.waiting.insert(ticket, (conn, waiter));
         self.slots[conn.0 as usize].in_flight += 1;
-        out.push(Output::Command(Command::Request {
+        out.push(Output::Request {
             conn,
             ticket,
             request,
             reply_limit: u32::try_from(reply_limit).unwrap_or(u32::MAX),
             timeout: self.slot(conn).cluster.request_timeout,
-        }));
+        });
         ticket
     }
 
@@ -519,7 +523,7 @@ impl Conns {
         let (ticket, timeout) = (Ticket(self.last_ticket), self.slot(conn).cluster.request_timeout);
         self.pings.insert(ticket);
         let (request, reply_limit) = (Request::Ping, PING_REPLY);
-        out.push(Output::Command(Command::Request { conn, ticket, request, reply_limit, timeout }));
+        out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
     }
 
     /// Takes the reply to such a ping. Returns false for the reply to any other request.
@@ -534,7 +538,8 @@ impl Conns {
     /// Notes the delay of a poll, unless the pool is logging in. A server answers nobody while it
     /// checks a password, and that would look like a queue just when the rate is meant to grow.
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
-        if let Some(&(conn, Waiter { purpose: Purpose::Poll, .. })) = self.waiting.get(&ticket)
+        if let Some(&(conn, waiter::Waiter { purpose: waiter::Purpose::Poll, .. })) =
+            self.waiting.get(&ticket)
             && !self.slots.iter().any(Slot::is_joining_pool)
             && let Some(window) = self.paths.window(self.slots[conn.0 as usize].path)
         {
@@ -564,20 +569,20 @@ impl Conns {
     }
 
     /// The slot and the recipient of this reply.
-    pub fn answered(&mut self, ticket: Ticket) -> Option<(ConnId, Waiter)> {
+    pub(crate) fn take_waiter(&mut self, ticket: Ticket) -> Option<(ConnId, waiter::Waiter)> {
         if let Some(earlier) = self.answered.replace(ticket) {
             self.no_primary.remove(&earlier);
         }
         self.waiting.remove(&ticket).inspect(|(conn, _)| self.slots[conn.0 as usize].in_flight -= 1)
     }
 
-    pub(super) fn handle_no_primary(&mut self, ticket: Ticket, cause: ConnError) {
+    pub(super) fn handle_no_primary(&mut self, ticket: Ticket, cause: ConnFailure) {
         self.no_primary.insert(ticket, cause);
     }
 
     /// Why the request that was answered last has not reached its partition's primary. It was
     /// certainly not executed.
-    pub(crate) fn no_primary(&self) -> Option<&ConnError> {
+    pub(crate) fn no_primary(&self) -> Option<&ConnFailure> {
         self.no_primary.get(&self.answered?)
     }
 }
@@ -595,6 +600,7 @@ impl Slot {
             visitors: Vec::new(),
             pooled_until: None,
             in_flight: 0,
+            down_cause: None,
             failure: None,
             place: None,
             roster: Roster::Unasked,
@@ -604,6 +610,12 @@ impl Slot {
             path,
             round_trip: None,
         }
+    }
+
+    /// Sets the cause, and its copy in the released field `failure`.
+    fn set_down_cause(&mut self, cause: Option<ConnFailure>) {
+        self.failure = cause.clone().map(ConnError::from);
+        self.down_cause = cause;
     }
 
     pub(crate) fn source(&self) -> &SourceKey {

@@ -4,6 +4,7 @@ use super::budget::Budget;
 use super::conns::Conns;
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
+use crate::iggy_wire::run::Scanned;
 use crate::shard::event::Output;
 use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::read_pool::ReadPool;
@@ -35,6 +36,8 @@ pub(crate) struct Ctx<'a> {
     pub paused: bool,
     /// When the feed needs its next turn. Only read after a turn, and every event leads to one.
     pub wake_at: Option<Millis>,
+    /// While a poll reply is delivered, the checksum verification that came with it, if any.
+    pub reply_scan: Option<Box<Scanned>>,
 }
 
 impl Ctx<'_> {

@@ -6,7 +6,7 @@ use std::mem::discriminant;
 use super::context::Ctx;
 use crate::batch::{FeedId, SourceKey};
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::event::{ConnError, ConnId};
+use crate::shard::event::{ConnFailure, ConnId};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::routed::RoutedFeed;
@@ -51,7 +51,7 @@ impl AnyFeed {
         }
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_conn_down(ctx, conn, cause),
             AnyFeed::Routed(feed) => feed.handle_conn_down(ctx, conn, cause),

@@ -13,6 +13,7 @@ use super::feeds::{Feeds, Scheduled};
 use super::source::Source;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::event::{Output, Wake};
+use crate::shard::mailbox::ShardMessage;
 use crate::time::Millis;
 
 type Sources = BTreeMap<SourceKey, Source>;
@@ -66,7 +67,7 @@ impl Leaving {
 
     /// Reports a dropped feed, if it left by itself.
     pub(super) fn handle_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
-        out.extend(self.single.take(&id).map(Output::Released));
+        out.extend(self.single.take(&id).map(ShardMessage::Released).map(Output::ToControl));
     }
 
     /// Starts the drain of the leaving sources' feeds, and cuts it short at the deadline.

@@ -18,28 +18,34 @@ pub(crate) mod paths;
 pub mod reserve;
 pub(crate) mod source;
 mod timers;
+pub(crate) mod waiter;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::budget::Budget;
-use self::conns::{Conns, Purpose};
+use self::conns::Conns;
 use self::feeds::{AnyFeed, Feeds, Scheduled};
 use self::leaving::Leaving;
 use self::paths::Paths;
 use self::source::Source;
 use self::timers::Timers;
+use self::waiter::Purpose;
 use super::event::{
-    Event, Failure, FeedSpec, FromControl, Input, Output, SaveError, Ticket, ToControl, Wake,
+    ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
 };
+use super::mailbox::ShardMessage;
 use super::snapshot::{FeedSnapshot, RoutedSnapshot};
 use super::wait::ConnEvent;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
+use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
+use crate::iggy_wire::management::Answer;
+use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::mirror::bottleneck::Usage;
@@ -189,20 +195,48 @@ impl Pipeline {
 
     fn handle_input(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         match input {
-            Input::Event(event) => self.handle_event(now, event, out),
-            Input::Conn(ConnEvent::Capable(conn, it)) => self.conns.set_capabilities(conn, it),
-            Input::Conn(ConnEvent::NoPrimary(to, cause)) => self.conns.handle_no_primary(to, cause),
-            Input::Conn(ConnEvent::ReplyBegun(ticket)) => {
-                self.conns.handle_reply_begun(now, ticket)
+            Input::ConnUp { conn, place, .. } => self.handle_conn_up(conn, place, out),
+            Input::ConnDown { conn, cause } => self.handle_conn_down(now, conn, &cause, out),
+            Input::Replied { ticket, result, scan } => {
+                self.handle_reply(now, ticket, result.map(Answer::into_reply), scan, out);
             }
-            Input::Conn(ConnEvent::RoundTrip(conn, time)) => self.conns.set_round_trip(conn, time),
-            Input::Grant(grant) => self.conns.paths.handle_grant(&grant.0, grant.1),
-            Input::Scanned(scanned) => self.conns.scanned = Some(scanned),
-            Input::Conn(ConnEvent::Waited(id, waited)) => {
-                self.with_watches(now, out, |it, cx| it.handle_waited(cx, id, waited));
+            Input::Conn(event) => self.handle_conn_event(now, event, out),
+            Input::Persisted { source, generation, result } => {
+                self.persisted(now, &source, generation, result, out);
             }
-            Input::AddRouted(spec) => self.add_routed(now, *spec, out),
+            Input::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
+                feed.handle_event(ctx, SourceEvent::Pg(conn, event));
+            }),
+            Input::Spilled { feed, result } => self.with_routed(now, feed, out, |feed, ctx| {
+                feed.handle_event(ctx, SourceEvent::Spilled(result));
+            }),
             Input::Worker(id, event) => self.handle_worker(now, id, event, out),
+            Input::Carry { plan, generation, entries } => {
+                self.source(&plan, generation).carry_entries(entries);
+            }
+            Input::AddFeed(spec) => self.add_feed(now, *spec, out),
+            Input::AddRouted(spec) => self.add_routed(now, *spec, out),
+            Input::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec), out),
+            Input::Abandon { feed, order, range } => {
+                self.with_routed(now, feed, out, |feed, ctx| {
+                    feed.handle_abandon(ctx, order, range);
+                })
+            }
+            Input::Snapshot(order) => {
+                self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
+            }
+            Input::DestinationReady { feed, result } => {
+                self.with_feed(now, feed, out, |feed, ctx| feed.handle_recreated(ctx, result.err()))
+            }
+            Input::ReleaseDestination { feed } => {
+                self.with_feed(now, feed, out, |feed, ctx| feed.release_destination(ctx));
+            }
+            Input::DestinationChanged { feed, created_at } => {
+                self.with_feed(now, feed, out, |feed, ctx| {
+                    feed.handle_destination_seen(ctx, created_at);
+                });
+            }
+            Input::OversizePermitGranted { feed } => self.handle_oversize_permit(now, feed, out),
             Input::Mirror(id, event) => {
                 self.feeds.handle_mirror(id, event);
                 self.ready.push_back(id);
@@ -210,9 +244,9 @@ impl Pipeline {
             Input::Idle(source, event) => {
                 self.with_watches(now, out, |watches, cx| watches.handle_event(cx, source, event));
             }
-            Input::Snapshot(order) => {
-                self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
-            }
+            Input::Grant(grant) => self.conns.paths.handle_grant(&grant.0, grant.1),
+            Input::Pause { source, paused } => self.set_paused(source, paused),
+            Input::Restart { source } => self.restart_source(now, &source, out),
             Input::Remove(source, timeout) => {
                 self.watches.remove_source(&source);
                 self.leaving.add_source(source, now.mono + timeout);
@@ -222,6 +256,10 @@ impl Pipeline {
                 self.ready.push_back(id);
             }
             Input::Fence(sources) => self.conns.fence(sources, out),
+            Input::Drain => {
+                self.draining = true;
+                self.ready.extend(self.feeds.ids());
+            }
         }
     }
 
@@ -235,90 +273,63 @@ impl Pipeline {
         self.with_routed(now, id, out, |feed, ctx| feed.handle_event(ctx, event));
     }
 
-    fn handle_event(&mut self, now: Now, event: Event, out: &mut Vec<Output>) {
+    fn handle_conn_up(&mut self, conn: ConnId, place: Place, out: &mut Vec<Output>) {
+        self.conns.up(conn, place);
+        self.conns.close_if_unwanted(conn, out);
+        let slot = self.conns.slot(conn);
+        let pace = self.watches.pace_of(slot.source());
+        out.extend(pace.map(|pace| Output::IdlePing(conn, pace.ping())));
+        self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
+    }
+
+    fn handle_conn_down(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        cause: &ConnFailure,
+        out: &mut Vec<Output>,
+    ) {
+        self.conns.handle_down(conn, cause.clone(), now.mono, &mut self.rng);
+        for id in self.conns.slot(conn).feeds.clone() {
+            self.deliver(now, id, out, |feed, ctx| feed.handle_conn_down(ctx, conn, cause));
+        }
+        self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
+    }
+
+    fn handle_conn_event(&mut self, now: Now, event: ConnEvent, out: &mut Vec<Output>) {
         match event {
-            Event::ConnUp { conn, place, .. } => {
-                self.conns.up(conn, place);
-                self.conns.close_if_unwanted(conn, out);
-                let slot = self.conns.slot(conn);
-                let pace = self.watches.pace_of(slot.source());
-                out.extend(pace.map(|pace| Output::IdlePing(conn, pace.ping())));
-                self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
+            ConnEvent::Capable(conn, capabilities) => {
+                self.conns.set_capabilities(conn, capabilities)
             }
-            Event::ConnDown { conn, cause } => {
-                self.conns.down(conn, cause.clone(), now.mono, &mut self.rng);
-                for id in self.conns.slot(conn).feeds.clone() {
-                    self.deliver(now, id, out, |feed, ctx| {
-                        feed.handle_conn_down(ctx, conn, &cause)
-                    });
-                }
-                self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
+            ConnEvent::NoPrimary(ticket, cause) => self.conns.handle_no_primary(ticket, cause),
+            ConnEvent::ReplyBegun(ticket) => self.conns.handle_reply_begun(now, ticket),
+            ConnEvent::RoundTrip(conn, time) => self.conns.set_round_trip(conn, time),
+            ConnEvent::Waited(id, waited) => {
+                self.with_watches(now, out, |watches, cx| watches.handle_waited(cx, id, waited));
             }
-            Event::Replied { ticket, result } => {
-                self.replied(now, ticket, result, out);
-                self.conns.scanned = None;
-            }
-            Event::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
-                feed.handle_event(ctx, SourceEvent::Pg(conn, event));
-            }),
-            Event::Spilled { feed, result } => self.with_routed(now, feed, out, |feed, ctx| {
-                feed.handle_event(ctx, SourceEvent::Spilled(result));
-            }),
-            Event::Persisted { source, generation, result } => {
-                self.persisted(now, &source, generation, result, out);
-            }
-            Event::Control(message) => self.control(now, message, out),
         }
     }
 
-    fn control(&mut self, now: Now, message: FromControl, out: &mut Vec<Output>) {
-        match message {
-            FromControl::Carry { plan, generation, entries } => {
-                self.source(&plan, generation).carry_entries(entries);
-            }
-            FromControl::AddFeed(spec) => self.add_feed(now, *spec, out),
-            FromControl::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec), out),
-            FromControl::Abandon { feed, order, range } => {
-                self.with_routed(now, feed, out, |feed, ctx| {
-                    feed.handle_abandon(ctx, order, range)
-                });
-            }
-            FromControl::DestinationReady { feed, result } => {
-                self.with_feed(now, feed, out, |feed, ctx| {
-                    feed.handle_recreated(ctx, result.err())
-                });
-            }
-            FromControl::ReleaseDestination { feed } => {
-                self.with_feed(now, feed, out, |feed, ctx| feed.release_destination(ctx));
-            }
-            FromControl::LookAgain { feed, created_at } => {
-                self.with_feed(now, feed, out, |feed, ctx| {
-                    feed.handle_destination_seen(ctx, created_at)
-                });
-            }
-            FromControl::LargeSlotGranted { feed } => {
-                if self.feeds.get(feed).is_none() {
-                    out.push(Output::control(ToControl::LargeSlotReleased { feed }));
-                }
-                self.deliver(now, feed, out, AnyFeed::handle_large_slot);
-            }
-            FromControl::Pause { source, paused } => {
-                self.ready.extend(self.feeds_of(&source));
-                if paused {
-                    self.paused.insert(source);
-                } else {
-                    self.paused.remove(&source);
-                }
-            }
-            FromControl::Restart { source } => {
-                for feed in self.feeds_of(&source) {
-                    self.deliver(now, feed, out, AnyFeed::handle_restart);
-                }
-            }
-            FromControl::Drain => {
-                self.draining = true;
-                self.ready.extend(self.feeds.ids());
-            }
+    /// Passes the oversize permit to a feed, or returns it if the feed has been removed meanwhile.
+    fn handle_oversize_permit(&mut self, now: Now, feed: FeedId, out: &mut Vec<Output>) {
+        if self.feeds.get(feed).is_none() {
+            out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed }));
+        }
+        self.deliver(now, feed, out, AnyFeed::handle_large_slot);
+    }
+
+    fn set_paused(&mut self, source: SourceKey, is_paused: bool) {
+        self.ready.extend(self.feeds_of(&source));
+        if is_paused {
+            self.paused.insert(source);
+        } else {
+            self.paused.remove(&source);
+        }
+    }
+
+    fn restart_source(&mut self, now: Now, source: &SourceKey, out: &mut Vec<Output>) {
+        for feed in self.feeds_of(source) {
+            self.deliver(now, feed, out, AnyFeed::handle_restart);
         }
     }
 
@@ -367,7 +378,7 @@ impl Pipeline {
         self.conns.remove_feed(id, out);
         self.watches.remove_feed(id);
         // This also withdraws a request for the slot.
-        out.push(Output::control(ToControl::LargeSlotReleased { feed: id }));
+        out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: id }));
         self.leaving.handle_dropped(id, out);
         let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
         self.sources.entry(source).and_modify(|source| source.carry(id, feed));
@@ -379,28 +390,32 @@ impl Pipeline {
         self.sources.entry(plan.key.clone()).or_insert_with(|| Source::new(interval, generation))
     }
 
-    fn replied(
+    /// Hands a reply to the feed or the watch that made the request.
+    fn handle_reply(
         &mut self,
         now: Now,
         ticket: Ticket,
         result: Result<Reply, Failure>,
+        scan: Option<Box<Scanned>>,
         out: &mut Vec<Output>,
     ) {
         if self.conns.handle_ping_reply(now, ticket, result.is_ok()) {
             return;
         }
-        let Some(to @ (conn, waiter)) = self.conns.answered(ticket) else { return };
+        let Some(to @ (conn, waiter)) = self.conns.take_waiter(ticket) else { return };
         self.conns.end_transfer(now, conn, ticket, result.is_ok());
-        match waiter.purpose {
-            Purpose::Capture(token) => {
-                if result.is_ok() {
-                    self.conns.proven(conn);
-                }
-                self.with_routed(now, waiter.feed, out, |feed, ctx| {
-                    feed.handle_reply(ctx, conn, token, result);
-                });
+        let mut deliver_to_producer = |token, result: Result<Reply, Failure>| {
+            if result.is_ok() {
+                self.conns.proven(conn);
             }
-            Purpose::Vet => self.with_routed(now, waiter.feed, out, |feed, ctx| {
+            self.with_routed(now, waiter.feed, out, |feed, ctx| {
+                feed.handle_reply(ctx, conn, token, result);
+            });
+        };
+        match waiter.purpose {
+            Purpose::RoutedSend(queue) => deliver_to_producer(Token::Send(queue), result),
+            Purpose::RoutedTopic(topic) => deliver_to_producer(Token::Ensure(topic), result),
+            Purpose::VerifyNode => self.with_routed(now, waiter.feed, out, |feed, ctx| {
                 feed.handle_probe(ctx, conn, result);
             }),
             Purpose::Roster | Purpose::UpstreamRoster => {
@@ -413,12 +428,13 @@ impl Pipeline {
                     });
                 }
             }
-            Purpose::Watch | Purpose::List | Purpose::Look => {
+            Purpose::Watch | Purpose::ListTopics | Purpose::InactiveLookup => {
                 self.budget.reserve.give_back(waiter.feed, loan_for(waiter.purpose));
                 self.wake_waiting();
                 self.with_watches(now, out, |watches, cx| watches.handle_reply(cx, waiter, result));
             }
             _ => self.with_feed(now, waiter.feed, out, |feed, ctx| {
+                ctx.reply_scan = scan;
                 feed.handle_reply(ctx, to, Some(result));
             }),
         }
@@ -585,7 +601,7 @@ impl Pipeline {
         let quiet = || self.sources.values().all(|source| source.lane.is_quiet());
         if self.draining && !self.drained && self.feeds.all_ended() && quiet() {
             self.drained = true;
-            out.push(Output::control(ToControl::Drained));
+            out.push(Output::ToControl(ShardMessage::Drained));
         }
     }
 }

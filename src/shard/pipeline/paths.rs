@@ -6,6 +6,7 @@
 use crate::batch::FeedId;
 use crate::pacing::{Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
 use crate::shard::event::{Output, Ticket};
+use crate::shard::mailbox::ShardMessage;
 use crate::time::{Millis, Now};
 
 /// The connections over which a pipeline without pacing reads a distant backlog.
@@ -110,7 +111,8 @@ impl Paths {
     pub(super) fn end_step(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         for (key, window) in self.keys.iter().zip(&mut self.windows) {
             if let Some(report) = window.poll_report(now) {
-                out.push(Output::Transfers(Box::new((key.clone(), report))));
+                let transfers = Box::new((key.clone(), report));
+                out.push(Output::ToControl(ShardMessage::Transfers(transfers)));
             }
         }
         self.windows.iter().filter_map(InFlightWindow::poll_timeout).min()

@@ -10,7 +10,7 @@ use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
-use crate::shard::event::{Command, FeedSpec, Output, SaveError};
+use crate::shard::event::{FeedSpec, Output, SaveError};
 use crate::shard::mirror::bottleneck::{Diagnosis, Sample, Usage};
 use crate::shard::mirror::lookups::Lookups;
 use crate::shard::mirror::read_pool::ReadPool;
@@ -71,7 +71,6 @@ impl Source {
     ) -> Ctx<'a> {
         let Source { lane, acked_at, send_limit, bucket, lookups, read_pool, send_claims, .. } =
             self;
-        let (draining, paused, wake_at) = (false, false, None);
         Ctx {
             now,
             out,
@@ -85,9 +84,10 @@ impl Source {
             lookups,
             read_pool,
             send_claims,
-            draining,
-            paused,
-            wake_at,
+            draining: false,
+            paused: false,
+            wake_at: None,
+            reply_scan: None,
         }
     }
 
@@ -114,7 +114,7 @@ impl Source {
         let (source, saved_at, captures) = (key.clone(), now.wall.0, Vec::new());
         let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
         let image = StateFile::new(state, routed).encode();
-        out.push(Output::Command(Command::Persist { source: key.clone(), generation, image }));
+        out.push(Output::Persist { source: key.clone(), generation, image });
     }
 
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.

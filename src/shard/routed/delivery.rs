@@ -12,7 +12,8 @@ use crate::fanout::producer::exactly_once::{ExactlyOnce, Offsets};
 use crate::fanout::producer::{Notice, Producer, Token};
 use crate::iggy_wire::Reply;
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, Failure, Output, ToControl};
+use crate::shard::event::{ConnFailure, ConnId, Failure, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::routed::{DeliveryState, RoutedState, record_destination};
 use crate::status::reason;
@@ -114,7 +115,7 @@ impl Delivery {
         &self.last_error
     }
 
-    pub fn unreachable(&self) -> Option<&ConnError> {
+    pub fn unreachable(&self) -> Option<&ConnFailure> {
         self.sender.unreachable()
     }
 
@@ -124,7 +125,7 @@ impl Delivery {
     }
 
     /// Why the cluster, or the primary of a partition, cannot be reached.
-    pub fn obstacle(&self) -> Option<&ConnError> {
+    pub fn obstacle(&self) -> Option<&ConnFailure> {
         self.unreachable().or(self.sender.no_primary())
     }
 
@@ -202,16 +203,16 @@ impl Delivery {
         self.log(ctx, true, format!("{} is left alone for a while: it {}", node.address, node.why));
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
-        if !matches!(cause, ConnError::TooLarge { .. }) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
+        if !matches!(cause, ConnFailure::TooLarge { .. }) {
             self.producer.handle_disconnect();
         }
-        let closed_by_us = matches!(cause, ConnError::Closed | ConnError::TooLarge { .. });
+        let closed_by_us = matches!(cause, ConnFailure::Closed | ConnFailure::TooLarge { .. });
         if !closed_by_us {
             self.count_failure(cause.to_string());
         }
         self.sender.handle_conn_down(ctx, conn, (!closed_by_us).then_some(cause));
-        if self.unreachable().is_some_and(ConnError::is_dial_failure) {
+        if self.unreachable().is_some_and(ConnFailure::is_dial_failure) {
             self.producer.handle_outage();
         }
     }
@@ -249,7 +250,7 @@ impl Delivery {
 
     pub fn log(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
         let source = self.plan.key.clone();
-        ctx.out.push(Output::control(ToControl::Note { source, unusual, text }));
+        ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
     }
 
     fn log_notices(&mut self, ctx: &mut Ctx<'_>) {

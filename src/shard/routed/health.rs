@@ -7,7 +7,7 @@ use crate::commit::policy::CommitPolicy;
 use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{Input, Oversized};
-use crate::shard::event::ConnError;
+use crate::shard::event::ConnFailure;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
@@ -23,7 +23,7 @@ pub(super) struct Health<'a> {
     pub starved_since: Option<Millis>,
     /// Since when no connection to the destination is up.
     pub down_since: Option<Millis>,
-    pub unreachable: Option<&'a ConnError>,
+    pub unreachable: Option<&'a ConnFailure>,
     /// Why `exactly_once` may have repeated messages lately.
     pub doubt: Option<&'a str>,
     pub last_error: &'a str,

@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::batch::FeedId;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{BatchId, Input, MAX_INPUT, Oversized};
-use crate::shard::event::{Output, ToControl};
+use crate::shard::event::Output;
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::budget::{LARGE_SLOT, Reservation};
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
@@ -142,7 +143,7 @@ impl Memory {
         let is_starved = is_oversized && producer.is_empty();
         if (bytes > ctx.budget.ceiling() || is_starved) && self.slot == Slot::None {
             self.slot = Slot::Wanted;
-            ctx.out.push(Output::control(ToControl::LargeSlotWanted { feed: self.feed }));
+            ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
         false
     }
@@ -173,7 +174,8 @@ impl Memory {
         if self.holds_slot() {
             self.slot = Slot::None;
             ctx.budget.hold_slot(&mut self.reservation, None);
-            ctx.out.push(Output::control(ToControl::LargeSlotReleased { feed: self.feed }));
+            ctx.out
+                .push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: self.feed }));
         }
     }
 }

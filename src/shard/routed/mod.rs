@@ -26,7 +26,7 @@ use self::health::Health;
 use self::runner::Runner;
 use super::admin_command::{Abandon, Refused, SnapshotOrder};
 use super::cluster::rotation::Dialer;
-use super::event::{ConnError, ConnId, Failure, SaveError};
+use super::event::{ConnFailure, ConnId, Failure, SaveError};
 use super::pipeline::context::Ctx;
 use super::snapshot::RoutedSnapshot;
 use crate::batch::{FeedId, SourceKey};
@@ -57,6 +57,12 @@ pub(crate) struct RoutedSpec {
     pub carried: Vec<RoutedState>,
     /// The highest generation in the source's files. Saves continue above it (I4).
     pub generation: u64,
+}
+
+impl std::fmt::Debug for RoutedSpec {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.plan.key)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,7 +182,7 @@ impl RoutedFeed {
         self.runner.delivery.handle_probe(ctx, conn, reply);
     }
 
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnError) {
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
         if !self.has_stopped() {
             self.runner.delivery.handle_conn_down(ctx, conn, cause);
         }

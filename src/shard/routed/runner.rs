@@ -12,7 +12,8 @@ use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::source::{Polled, Source, SourceError, Stop};
 use crate::shard::admin_command::{Abandon, Answer, Refused};
-use crate::shard::event::{Command, Output, ToControl};
+use crate::shard::event::Output;
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
 use crate::status::outcomes::Outcome;
@@ -335,8 +336,8 @@ impl Runner {
     fn perform(&mut self, ctx: &mut Ctx<'_>, action: Action) {
         let delivery = &mut self.delivery;
         match action {
-            Action::Pg(conn, command) => ctx.out.push(Command::Pg { conn, command }.into()),
-            Action::Spill(op) => ctx.out.push(Command::Spill { feed: self.id, op }.into()),
+            Action::Pg(conn, command) => ctx.out.push(Output::Pg { conn, command }),
+            Action::Spill(op) => ctx.out.push(Output::Spill { feed: self.id, op }),
             Action::Worker(request) => ctx.out.push(Output::Worker(self.id, request)),
             Action::Wake(at) => ctx.wake(Some(at)),
             Action::Report(reason, detail) => self.report(reason, detail, ctx.now),
@@ -383,7 +384,7 @@ impl Runner {
 
 /// Answers an operator's command.
 pub(super) fn answer(ctx: &mut Ctx<'_>, order: u64, answer: Answer) {
-    ctx.out.push(Output::control(ToControl::Abandoned { order, answer }));
+    ctx.out.push(Output::ToControl(ShardMessage::CommandAnswered { order, answer }));
 }
 
 #[cfg(test)]

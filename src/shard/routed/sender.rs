@@ -13,9 +13,10 @@ use crate::pacing::PacedTransfer;
 use crate::shard::cluster::leader_cache::LeaderCache;
 use crate::shard::cluster::node_conns::{NodeConns, Wanted};
 use crate::shard::cluster::rotation::Dialer;
-use crate::shard::event::{ConnError, ConnId, Failure};
-use crate::shard::pipeline::conns::{Purpose, TOPIC_REPLY, Waiter};
+use crate::shard::event::{ConnFailure, ConnId, Failure};
+use crate::shard::pipeline::conns::TOPIC_REPLY;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::time::Millis;
 
 /// More queues than this that are ready to send do not make their sends any smaller.
@@ -31,9 +32,9 @@ pub(super) struct Sender {
     pub down_since: Option<Millis>,
     /// Requests are due, but the path has no room. The pipeline gives the feed a turn when it has.
     pub waits_for_path: bool,
-    unreachable: Option<ConnError>,
+    unreachable: Option<ConnFailure>,
     /// A request whose partition's primary cannot be reached, and why.
-    no_primary: Option<(Token, ConnError)>,
+    no_primary: Option<(Token, ConnFailure)>,
     /// The reply limit of a poll for one message.
     poll_limit: u64,
     sizing: Sizing,
@@ -57,12 +58,12 @@ impl Sender {
     }
 
     /// Why no connection is up, if that is known.
-    pub fn unreachable(&self) -> Option<&ConnError> {
+    pub fn unreachable(&self) -> Option<&ConnFailure> {
         self.unreachable.as_ref()
     }
 
     /// Why the primary of a partition cannot be reached, if that holds a request.
-    pub fn no_primary(&self) -> Option<&ConnError> {
+    pub fn no_primary(&self) -> Option<&ConnFailure> {
         self.no_primary.as_ref().map(|(_, cause)| cause)
     }
 
@@ -87,7 +88,12 @@ impl Sender {
     }
 
     /// `fault` is the cause, unless the daemon has closed the connection.
-    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, fault: Option<&ConnError>) {
+    pub fn handle_conn_down(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        fault: Option<&ConnFailure>,
+    ) {
         self.conns.handle_down(ctx, &self.leaders.dialer, conn);
         self.leaders.handle_conn_down(ctx, conn);
         if let Some(cause) = fault {
@@ -142,8 +148,7 @@ impl Sender {
                 .leader(ctx, producer, &next)
                 .and_then(|token| self.leaders.pick(ctx, token, wanted))
                 .or_else(|| self.conns.pick(ctx, &self.leaders.dialer, wanted));
-            let waiter =
-                Waiter { feed: self.feed, round: 0, purpose: Purpose::Capture(next.token) };
+            let waiter = Waiter { feed: self.feed, round: 0, purpose: Purpose::from(next.token) };
             let conn = conn.unwrap_or(fallback);
             let ticket = ctx.conns.send_request(conn, next.request, limit, waiter, ctx.out);
             if let Some(transfer) = transfer {

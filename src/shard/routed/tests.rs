@@ -10,7 +10,7 @@ use crate::ingest::http::HttpEvent;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::{BatchId, CheckpointFormat, Durable, Polled, SourceStatus, Unsealed};
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::event::{Command, Event, FromControl, Input, Output, Place};
+use crate::shard::event::{Input, Output, Place};
 use crate::shard::pipeline::budget::Reservation;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::routed::Checkpoint;
@@ -193,16 +193,16 @@ impl Shard {
             let mut out = Vec::new();
             let wake = self.pipeline.advance(self.now, self.inputs.drain(..), &mut out);
             for output in out {
-                if let Output::Command(Command::Connect { conn, .. }) = output {
+                if let Output::Connect { conn, .. } = output {
                     let place = Place { address: "w:1".into(), peer: "w:1".into() };
-                    let up = Event::ConnUp { conn, server_version: "0.9.0".into(), place };
+                    let up = Input::ConnUp { conn, server_version: "0.9.0".into(), place };
                     self.dials += 1;
-                    self.inputs.extend(self.accepts_logins.then_some(Input::Event(up)));
+                    self.inputs.extend(self.accepts_logins.then_some(up));
                 }
-                if let Output::Command(Command::Persist { source, generation, .. }) = output {
+                if let Output::Persist { source, generation, .. } = output {
                     let full = SaveError::DiskFull { step: "write", path: "s".into() };
                     let result = if self.is_disk_full { Err(full) } else { Ok(()) };
-                    self.inputs.push(Input::Event(Event::Persisted { source, generation, result }));
+                    self.inputs.push(Input::Persisted { source, generation, result });
                 }
             }
             if self.inputs.is_empty() {
@@ -247,8 +247,8 @@ fn an_idle_source_has_one_connection_and_runs_only_while_that_is_up() {
     shard.run_until(20);
     assert_eq!((shard.dials, shard.condition()), (1, (Status::Starting, "connecting")));
     assert!(shard.steps < 100, "{} steps while the login waits", shard.steps);
-    let cause = ConnError::Dial { address: "w:1".into(), why: "refused".into() };
-    shard.inputs.push(Input::Event(Event::ConnDown { conn: ConnId(0), cause }));
+    let cause = ConnFailure::Dial { address: "w:1".into(), why: "refused".into() };
+    shard.inputs.push(Input::ConnDown { conn: ConnId(0), cause });
     shard.run_until(20);
     assert_eq!(shard.condition(), (Status::Degraded, "destination_unreachable"));
     shard.accepts_logins = true;
@@ -290,7 +290,7 @@ fn an_opaque_source_stops_at_its_first_failed_commit_until_it_is_restarted() {
     assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
     assert_eq!(shard.pipeline.routed(shard.now)[0].condition.detail, "upstream refuses");
     shard.source().fails = false;
-    shard.inputs.push(Input::control(FromControl::Restart { source: "test".into() }));
+    shard.inputs.push(Input::Restart { source: "test".into() });
     shard.run_until(601);
     assert_eq!(shard.condition(), (Status::Running, ""));
     assert!(shard.source().commits.len() > 1);
@@ -317,7 +317,7 @@ fn a_commit_that_fails_later_meets_the_policy_and_a_late_error_revives_nothing()
     shard.run_until(10);
     assert_eq!((shard.source().commits.len(), shard.condition().0), (1, Status::Running));
     for (result, seconds) in [(Ok(Vec::new()), 11), (Err("late".to_owned()), 600)] {
-        shard.inputs.push(Input::Event(Event::Spilled { feed: FeedId(0), result }));
+        shard.inputs.push(Input::Spilled { feed: FeedId(0), result });
         shard.run_until(seconds);
         assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
     }
@@ -331,11 +331,11 @@ fn a_stop_waits_for_the_last_commit_until_the_grace_has_passed() {
         shard.accepts_logins = false;
         shard.run_until(1);
         shard.source().is_slow = true;
-        shard.inputs.push(Input::control(FromControl::Drain));
+        shard.inputs.push(Input::Drain);
         shard.run_until(20);
         assert_eq!((shard.source().commits.len(), shard.condition().1), (2, "draining"));
-        let answer = Event::Spilled { feed: FeedId(0), result: Ok(Vec::new()) };
-        shard.inputs.extend(answers.then_some(Input::Event(answer)));
+        let answer = Input::Spilled { feed: FeedId(0), result: Ok(Vec::new()) };
+        shard.inputs.extend(answers.then_some(answer));
         shard.run_until(if answers { 21 } else { 32 });
         assert_eq!(shard.condition(), (Status::Stopped, "drained"));
     }

@@ -2,7 +2,7 @@
 
 use crate::pg_wire::Lsn;
 use crate::shard::admin_command::Abandon;
-use crate::shard::event::FromControl;
+use crate::shard::event::Input;
 use crate::shard::snapshot::CaptureSnapshot;
 use crate::status::Status;
 
@@ -62,7 +62,7 @@ impl Operator {
         };
         let shard = daemon.shards.iter().position(is_home).expect("it is shown");
         let shard = u16::try_from(shard).expect("few shards");
-        tell(world, shard, FromControl::Abandon { feed: capture.id, order: self.last, range });
+        tell(world, shard, Input::Abandon { feed: capture.id, order: self.last, range });
     }
 
     /// Checks that an abandon is on disk, with its gap, before it is confirmed.

@@ -13,7 +13,7 @@ use crate::admin_client::testing::run_until_stalled;
 use crate::batch::{Gap, OffsetMap, TopicName};
 use crate::iggy_wire::record::{Message, build_record};
 use crate::iggy_wire::{Polled, Verify};
-use crate::shard::event::{Failure, RequestError};
+use crate::shard::event::{CallError, Failure};
 use crate::statefile::LastMessage;
 
 /// Seven messages that each have a record of their own.
@@ -399,7 +399,7 @@ fn a_reply_from_below_the_cursor_is_refused_and_a_large_one_narrows_the_poll() {
     let first = |_, _, _| Ok(mirror.up.poll(PollFrom::First, 1, 1));
     let error = compare(&mirror.entry, Options { from: 10, ..ALL }, || (), first).unwrap_err();
     assert_eq!(error.cause.to_string(), "asked for offset 10, got 0");
-    let too_large = RequestError::Failed(Failure::TooLarge { size: u32::MAX });
+    let too_large = CallError::Failed(Failure::TooLarge { size: u32::MAX });
     let narrow = |_, from, count| match count {
         1 => Ok(mirror.up.poll(from, 1, 1)),
         _ => Err(AdminError::new(&"east".into(), too_large.clone())),

@@ -3,6 +3,7 @@
 use super::*;
 use crate::iggy_wire::PartitionInfo;
 use crate::iggy_wire::management::GroupInfo;
+use crate::shard::event::CallError;
 
 /// The wall clock at the start, in microseconds.
 pub const EPOCH: u64 = 1_000_000_000_000;
@@ -114,7 +115,7 @@ impl Fleet {
                 return round_trips;
             }
             for (topic, cluster, call) in &asked {
-                let answer = self.apply(*cluster, call).map_err(RequestError::Failed);
+                let answer = self.apply(*cluster, call).map_err(CallError::Failed);
                 self.daemons[0].machine.handle_answer(now, topic, answer);
             }
             round_trips.push(asked.into_iter().map(|(_, _, call)| call).collect());
@@ -144,7 +145,7 @@ impl Fleet {
         let answer = fault.unwrap_or_else(|| self.apply(clusters[side as usize], &call));
         self.calls.extend(Some(call).filter(|call| !matches!(call, Call::Plain(_))));
         let Daemon { machine, feeds, notices, .. } = &mut self.daemons[index];
-        machine.handle_answer(now, &topic, answer.map_err(RequestError::Failed));
+        machine.handle_answer(now, &topic, answer.map_err(CallError::Failed));
         for output in machine.take_outputs() {
             match output {
                 Output::Add(feed) => {

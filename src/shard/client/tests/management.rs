@@ -20,8 +20,7 @@ fn both() -> [Rig; 2] {
 fn call(rig: &mut Rig, call: Call) -> Result<Answer, Failure> {
     let (ticket, now) = (Ticket(u64::MAX), rig.now);
     rig.client().call(now, (ticket, call), LIMIT, TIMEOUT);
-    let reply = rig.replied()?;
-    Ok(rig.client().take_answer(ticket, reply))
+    rig.answered()
 }
 
 macro_rules! call {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::config::{ClusterPlan, Credentials, Settle};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::HeaderBytes;
+use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{PollFrom, Reply, Request, SendTo};
 use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
@@ -16,7 +17,7 @@ use crate::loopback::{Fault, Scope, ServerVersion, Times};
 use crate::shard::client::{
     Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
 };
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Place, Ticket};
+use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, Waited};
 use crate::time::Millis;
 
@@ -45,7 +46,7 @@ pub struct Rig {
     pub tamper: Tamper,
     /// Frames are begun and never finished, as when the peer has stopped reading.
     pub is_clogged: bool,
-    pub events: VecDeque<Event>,
+    pub events: VecDeque<Input>,
     /// The answers to waits.
     pub waited: Vec<Waited>,
     client: Option<Client>,
@@ -105,7 +106,7 @@ impl Rig {
     }
 
     /// The server's version.
-    pub fn connect(&mut self) -> Result<String, ConnError> {
+    pub fn connect(&mut self) -> Result<String, ConnFailure> {
         let mut rng = self.rng.fork();
         self.client = Some(Client::new(ClientOptions {
             conn: ConnId(0),
@@ -115,8 +116,8 @@ impl Rig {
             entropy: Box::new(move |bytes| rng.fill(bytes)),
         }));
         match self.next() {
-            Event::ConnUp { server_version, .. } => Ok(server_version),
-            Event::ConnDown { cause, .. } => Err(cause),
+            Input::ConnUp { server_version, .. } => Ok(server_version),
+            Input::ConnDown { cause, .. } => Err(cause),
             other => panic!("{other:?}"),
         }
     }
@@ -151,15 +152,19 @@ impl Rig {
     }
 
     pub fn replied(&mut self) -> Result<Reply, Failure> {
+        self.answered().map(Answer::into_reply)
+    }
+
+    pub fn answered(&mut self) -> Result<Answer, Failure> {
         match self.next() {
-            Event::Replied { result, .. } => result,
+            Input::Replied { result, .. } => result,
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn down(&mut self) -> ConnError {
+    pub fn down(&mut self) -> ConnFailure {
         match self.next() {
-            Event::ConnDown { cause, .. } => cause,
+            Input::ConnDown { cause, .. } => cause,
             other => panic!("{other:?}"),
         }
     }
@@ -181,11 +186,11 @@ impl Rig {
     pub fn cut(&mut self, address: &str) {
         let there = self.sockets.iter().filter(|(_, socket)| *socket.address == *address);
         for id in there.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.end(id, ConnError::Lost("cut".into()));
+            self.end(id, ConnFailure::Lost("cut".into()));
         }
     }
 
-    pub fn next(&mut self) -> Event {
+    pub fn next(&mut self) -> Input {
         let limit = self.now + TIMEOUT * 10;
         while self.events.is_empty() {
             assert!(self.now < limit, "no event");
@@ -253,7 +258,7 @@ impl Rig {
                 let bytes = self.submit(socket, &frame);
                 self.written.push(bytes);
             }
-            Output::Reset { socket } => self.end(socket, ConnError::Closed),
+            Output::Reset { socket } => self.end(socket, ConnFailure::Closed),
             Output::Event(event) => self.events.push_back(event),
             Output::ConnEvent(ConnEvent::Waited(_, waited)) => self.waited.push(waited),
             _ => {}
@@ -307,7 +312,7 @@ impl Rig {
         }
     }
 
-    fn end(&mut self, id: SocketId, cause: ConnError) {
+    fn end(&mut self, id: SocketId, cause: ConnFailure) {
         if let Some(socket) = self.sockets.remove(&id) {
             self.core.disconnect(socket.transport);
             let now = self.now;
@@ -316,8 +321,8 @@ impl Rig {
     }
 }
 
-fn unreachable(address: &str) -> ConnError {
-    ConnError::Dial { address: address.into(), why: "refused".into() }
+fn unreachable(address: &str) -> ConnFailure {
+    ConnFailure::Dial { address: address.into(), why: "refused".into() }
 }
 
 pub fn create_topic() -> Request {

@@ -11,17 +11,17 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::config::ClusterPlan;
+use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{Reply, ServerError};
 use crate::shard::client::Memory;
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
-use crate::shard::event::{ConnError, ConnId, Event, Failure, Input, Place, RequestError, Ticket};
+use crate::shard::event::{CallError, ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::ConnEvent;
 
-const LOST: RequestError = RequestError::Failed(Failure::Lost);
+const LOST: CallError = CallError::Failed(Failure::Lost);
 
 pub(super) struct Session {
     conn: Conn,
@@ -40,22 +40,16 @@ pub(super) struct Session {
 enum SessionPhase {
     Dialling,
     Up(Place),
-    Down(ConnError),
+    Down(ConnFailure),
 }
 
 struct InFlight {
-    caller: oneshot::Sender<Result<Delivered, Failure>>,
+    caller: oneshot::Sender<Result<Answer, Failure>>,
     sent_at: Instant,
     /// The time until the header of a long reply arrived.
     delay: Option<Duration>,
     /// The request keeps its place in the link's window even if its caller has given up.
     _permit: Option<OwnedSemaphorePermit>,
-}
-
-struct Delivered {
-    answer: Answer,
-    /// The body of the reply to a query.
-    body: Option<Bytes>,
 }
 
 impl Session {
@@ -84,7 +78,7 @@ impl Session {
     }
 
     /// Waits for the end of the dial.
-    pub async fn logged_in(&self) -> Result<Place, ConnError> {
+    pub async fn logged_in(&self) -> Result<Place, ConnFailure> {
         self.wait_for(|phase| match phase {
             SessionPhase::Dialling => None,
             SessionPhase::Up(place) => Some(Ok(place.clone())),
@@ -124,9 +118,9 @@ impl Session {
         call: Call,
         limit: u32,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<Answer, RequestError> {
+    ) -> Result<Answer, CallError> {
         let send = |ticket| self.conn.call(ticket, call, limit, self.request_timeout);
-        Ok(self.exchange(permit, send).await?.answer)
+        self.exchange(permit, send).await
     }
 
     pub async fn query(
@@ -134,13 +128,16 @@ impl Session {
         query: &Query,
         limit: u32,
         permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<Bytes, RequestError> {
+    ) -> Result<Bytes, CallError> {
         let send = |ticket| self.conn.query(ticket, query, limit, self.request_timeout);
-        self.exchange(permit, send).await?.body.ok_or(LOST)
+        match self.exchange(permit, send).await? {
+            Answer::QueryBody(body) => Ok(body),
+            _ => Err(LOST),
+        }
     }
 
     /// Closes the connection unless it has ended, and returns the cause of its end.
-    pub async fn end(&self) -> ConnError {
+    pub async fn end(&self) -> ConnFailure {
         self.close();
         self.wait_for(|phase| match phase {
             SessionPhase::Down(cause) => Some(cause.clone()),
@@ -172,7 +169,7 @@ impl Session {
         &self,
         permit: Option<OwnedSemaphorePermit>,
         send: impl FnOnce(Ticket),
-    ) -> Result<Delivered, RequestError> {
+    ) -> Result<Answer, CallError> {
         if self.is_down() {
             return Err(LOST);
         }
@@ -182,28 +179,23 @@ impl Session {
         let request = InFlight { caller, sent_at: Instant::now(), delay: None, _permit: permit };
         self.in_flight.borrow_mut().insert(ticket, request);
         send(ticket);
-        reply.await.map_err(|_| LOST)?.map_err(RequestError::Failed)
+        reply.await.map_err(|_| LOST)?.map_err(CallError::Failed)
     }
 
     /// Runs until the connection has ended.
     async fn deliver(self: Rc<Session>, events: Rc<EventQueue>) {
         loop {
-            let event = match events.next_input().await {
-                Input::Event(event) => event,
+            match events.next_input().await {
                 Input::Conn(ConnEvent::ReplyBegun(ticket)) => {
                     if let Some(request) = self.in_flight.borrow_mut().get_mut(&ticket) {
                         request.delay = Some(request.sent_at.elapsed());
                     }
-                    continue;
                 }
-                _ => continue,
-            };
-            match event {
-                Event::ConnUp { place, .. } => {
+                Input::ConnUp { place, .. } => {
                     drop(self.phase.send_replace(SessionPhase::Up(place)))
                 }
-                Event::Replied { ticket, result } => self.handle_reply(ticket, result),
-                Event::ConnDown { cause, .. } => {
+                Input::Replied { ticket, result, .. } => self.handle_reply(ticket, result),
+                Input::ConnDown { cause, .. } => {
                     self.is_usable.set(false);
                     self.in_flight.borrow_mut().clear();
                     self.phase.send_replace(SessionPhase::Down(cause));
@@ -214,7 +206,7 @@ impl Session {
         }
     }
 
-    fn handle_reply(&self, ticket: Ticket, result: Result<Reply, Failure>) {
+    fn handle_reply(&self, ticket: Ticket, result: Result<Answer, Failure>) {
         match &result {
             Err(Failure::TooLarge { .. }) => {
                 self.had_oversize_reply.set(true);
@@ -226,13 +218,10 @@ impl Session {
             }
             _ => {}
         }
-        let body = self.conn.take_query_reply(ticket);
-        let delivered =
-            result.map(|reply| Delivered { answer: self.conn.take_answer(ticket, reply), body });
         if let Some(request) = self.in_flight.borrow_mut().remove(&ticket) {
             self.latest_delay.set(request.delay.unwrap_or_else(|| request.sent_at.elapsed()));
             // The caller may have given up.
-            let _ = request.caller.send(delivered);
+            let _ = request.caller.send(result);
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::driver::socket;
 use crate::shard::driver::tls::Session;
-use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
 
 /// The most bytes that may be queued for a server that does not read.
 const MOST_UNSENT: usize = 4 << 20;
@@ -418,7 +418,7 @@ impl Shared {
     }
 
     fn push(&self, event: PgEvent) {
-        self.dial.events.push(Event::Pg { conn: self.dial.conn, event });
+        self.dial.events.push_input(Input::Pg { conn: self.dial.conn, event });
     }
 
     /// When the server's silence during COPY counts as a lost connection.

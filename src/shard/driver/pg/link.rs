@@ -13,7 +13,7 @@ use crate::pg_wire::{Notice, ServerError};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::driver::wake::with_alarm;
-use crate::shard::event::{Event, PgCommand, PgConnError, PgConnId, PgEvent};
+use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
 
 const CONN: PgConnId = PgConnId(0);
 /// The most notices kept for [`PgLink::take_notices`].
@@ -59,12 +59,12 @@ impl PgLink {
         });
         let mut notices = Vec::new();
         loop {
-            match events.next().await {
-                Event::Pg { event: PgEvent::Up(info), .. } => {
+            match events.next_input().await {
+                Input::Pg { event: PgEvent::Up(info), .. } => {
                     return Ok(PgLink { conn, events, info: *info, notices, ended: None });
                 }
-                Event::Pg { event: PgEvent::Down(cause), .. } => return Err(cause),
-                Event::Pg { event: PgEvent::Notice(notice), .. } => notices.push(*notice),
+                Input::Pg { event: PgEvent::Down(cause), .. } => return Err(cause),
+                Input::Pg { event: PgEvent::Notice(notice), .. } => notices.push(*notice),
                 _ => {}
             }
         }
@@ -86,19 +86,19 @@ impl PgLink {
         }
         self.conn.command(command);
         loop {
-            match self.events.next().await {
-                Event::Pg { event: PgEvent::Answer(answer), .. } => return Ok(answer?),
-                Event::Pg { event: PgEvent::CopyStarted, .. } => {
+            match self.events.next_input().await {
+                Input::Pg { event: PgEvent::Answer(answer), .. } => return Ok(answer?),
+                Input::Pg { event: PgEvent::CopyStarted, .. } => {
                     // This interface cannot read a copy.
                     let why = "a query unexpectedly started COPY mode".to_owned();
                     self.close().await;
                     return Err(PgConnError::Protocol(why).into());
                 }
-                Event::Pg { event: PgEvent::Down(cause), .. } => {
+                Input::Pg { event: PgEvent::Down(cause), .. } => {
                     self.ended = Some(cause.clone());
                     return Err(cause.into());
                 }
-                Event::Pg { event: PgEvent::Notice(notice), .. }
+                Input::Pg { event: PgEvent::Notice(notice), .. }
                     if self.notices.len() < MOST_NOTICES =>
                 {
                     self.notices.push(*notice);
@@ -150,7 +150,7 @@ impl PgLink {
         }
         self.conn.close();
         loop {
-            if let Event::Pg { event: PgEvent::Down(cause), .. } = self.events.next().await {
+            if let Input::Pg { event: PgEvent::Down(cause), .. } = self.events.next_input().await {
                 self.ended = Some(cause);
                 return;
             }

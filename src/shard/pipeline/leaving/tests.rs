@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::{Config, SystemSecrets};
 use crate::control::saved::routed_start;
-use crate::shard::event::{Command, ConnError, Event, FromControl, Input, SaveError};
+use crate::shard::event::{ConnFailure, Input, Output, SaveError};
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::statefile::StateFiles;
 use crate::time::Now;
@@ -52,15 +52,12 @@ impl Shard {
             for output in out {
                 match output {
                     Output::Removed(it) => removed.push(it),
-                    Output::Command(Command::Persist { generation, image, .. }) => {
+                    Output::Persist { generation, image, .. } => {
                         assert!(self.saving.replace((generation, image)).is_none(), "two saves");
                     }
-                    Output::Command(Command::Connect { conn, .. }) => {
-                        self.slots = self.slots.max(conn.0)
-                    }
-                    Output::Command(Command::Close { conn }) => {
-                        self.inputs
-                            .push(Input::Event(Event::ConnDown { conn, cause: ConnError::Closed }));
+                    Output::Connect { conn, .. } => self.slots = self.slots.max(conn.0),
+                    Output::Close { conn } => {
+                        self.inputs.push(Input::ConnDown { conn, cause: ConnFailure::Closed });
                     }
                     _ => {}
                 }
@@ -78,7 +75,7 @@ impl Shard {
             (result, self.files) = (Ok(()), StateFiles::default());
             self.files.add("r", 0, "r.0.state".into(), Ok(&image));
         }
-        self.inputs.push(Input::Event(Event::Persisted { source: "r".into(), generation, result }));
+        self.inputs.push(Input::Persisted { source: "r".into(), generation, result });
         self.run()
     }
 
@@ -103,7 +100,7 @@ fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
     let (mut shard, mut generation, mut slots) = (Shard::new(), 0, None);
     for id in 0..50 {
         shard.add(id);
-        shard.inputs.push(Input::control(FromControl::Pause { source: "r".into(), paused: true }));
+        shard.inputs.push(Input::Pause { source: "r".into(), paused: true });
         let expected = Removed { source: "r".into(), feeds: vec![FeedId(id)], is_drained: true };
         assert_eq!(shard.remove(), expected);
         assert!(shard.is_empty() && shard.pipeline.paused.is_empty());
