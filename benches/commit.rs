@@ -1,4 +1,4 @@
-//! The lane that decides when positions are saved.
+//! Benchmarks the commit lane, which decides when the positions of a source's feeds are saved.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The writer of one destination partition: queue, send and ack.
+//! Benchmarks a mirror's writer for one destination partition: queueing records, sending them and
+//! handling the ack.
 
 mod samples;
 

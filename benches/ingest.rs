@@ -1,4 +1,4 @@
-//! The reader's handling of a poll reply.
+//! Benchmarks how a mirror's reader handles a poll reply.
 
 mod samples;
 

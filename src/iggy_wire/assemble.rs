@@ -24,10 +24,11 @@ use super::record::Relay;
 pub struct BatchBuilder {
     blob: Vec<u8>,
     span: Span,
-    /// The span without the last message.
+    /// The range of timestamps before the last message was added, so that the message can be taken
+    /// out again.
     before: Span,
     count: u32,
-    /// Where the last message begins.
+    /// The position of the last message's frame in the buffer.
     last: usize,
 }
 
@@ -39,7 +40,7 @@ pub struct UnsealedMessage<'a> {
 }
 
 impl<'a> UnsealedMessage<'a> {
-    /// Message id.
+    /// The message's id.
     pub fn id(&self) -> u128 {
         self.parts().map_or(0, |frame| frame.id)
     }
@@ -49,12 +50,12 @@ impl<'a> UnsealedMessage<'a> {
         self.origin
     }
 
-    /// Payload.
+    /// The message's payload.
     pub fn payload(&self) -> &'a [u8] {
         self.parts().map_or(&[], |frame| frame.payload)
     }
 
-    /// User headers as TLV bytes.
+    /// The user headers in Iggy's type-length-value encoding.
     pub fn user_headers(&self) -> &'a [u8] {
         self.parts().map_or(&[], |frame| frame.user_headers)
     }
@@ -78,7 +79,7 @@ pub trait Body<E>: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>> {}
 
 impl<E, F: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>>> Body<E> for F {}
 
-/// Oldest and newest origin timestamp.
+/// The oldest and the newest origin timestamp in a batch.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     oldest: u64,
@@ -171,7 +172,8 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Takes the last message out, right after it was added.
+    /// Moves the last message into a batch of its own. Call this only right after that message was
+    /// added.
     pub fn take_last(&mut self) -> BatchBuilder {
         let mut taken = BatchBuilder::default();
         if self.count == 0 {
@@ -180,7 +182,7 @@ impl BatchBuilder {
         if let Some(message) = self.message(self.last) {
             taken.count_in(0, message.origin);
         }
-        // The smaller part is copied, because the message may fill a frame.
+        // Copy whichever part is smaller, because the last message may have 64 MiB.
         if self.last < self.blob.len() / 2 {
             let head = self.blob.get(..self.last).unwrap_or_default().to_vec();
             self.blob.drain(..self.last);
@@ -193,7 +195,7 @@ impl BatchBuilder {
         taken
     }
 
-    /// Its messages in order.
+    /// Iterates over the batch's messages in order.
     pub fn messages(&self) -> impl Iterator<Item = UnsealedMessage<'_>> {
         let mut at = 0;
         std::iter::from_fn(move || {
@@ -229,7 +231,7 @@ impl BatchBuilder {
         true
     }
 
-    /// The same batch in a buffer no larger than it needs, and the old buffer.
+    /// Copies the batch into a buffer of exactly its size. Also returns the old buffer, for reuse.
     pub fn compact(mut self) -> (BatchBuilder, Vec<u8>) {
         let exact = self.blob.as_slice().to_vec();
         let old = std::mem::replace(&mut self.blob, exact);
@@ -257,8 +259,9 @@ impl BatchBuilder {
         let (mut sum, mut delta) = (BatchChecksum::new(&header), 0u32);
         let mut next = number(&mut self.blob, delta, oldest);
         while let Some((frame, rest)) = next {
-            // Number one frame ahead of the hash, because the CPU stalls when it reads bytes that
-            // were just written in smaller pieces.
+            // Write the next frame's header before hashing this frame. The CPU stalls when it reads
+            // bytes that were just written in smaller pieces, and this gives those writes time to
+            // finish.
             delta = delta.saturating_add(1);
             next = number(rest, delta, oldest);
             let (place, hashed) = frame.split_first_chunk_mut()?;
@@ -273,7 +276,7 @@ impl BatchBuilder {
         Some(Relay::sealed(self.blob.into(), header))
     }
 
-    /// One more message begins at `start`.
+    /// Accounts for a message whose frame was just written at `start`.
     #[inline(always)]
     fn count_in(&mut self, start: usize, origin: u64) {
         (self.before, self.span) = (self.span, self.span.with(origin));

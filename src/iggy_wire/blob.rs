@@ -1,4 +1,5 @@
-//! Bytes of a batch: its header, its message frames, and the two checksums.
+//! The byte layout of a batch: its header, its message frames, and their checksums. Each field
+//! below is given as `position name:length`.
 //!
 //! ```text
 //! batch header, 256 bytes, then `message_count` frames back to back
@@ -10,9 +11,9 @@
 //!   32 user_headers_length:4 | 36 payload_length:4 | 40 zero:8
 //! ```
 //!
-//! A frame's checksum is XXH3-64 of the frame from byte 8 on. The batch's is XXH3-64 of the
-//! first five header fields but the checksum, the count, a producer section that is present
-//! without its padding, and every frame's checksum in order.
+//! A frame's checksum is the XXH3-64 of the frame from byte 8 on. The batch checksum is the XXH3-64
+//! of the first five header fields, the message count, the producer section without its padding if
+//! there is one, and the checksums of all frames in order.
 
 use twox_hash::XxHash3_64;
 
@@ -26,8 +27,9 @@ pub(super) const FRAME_HEADER_LEN: usize = 48;
 
 const PRODUCER_AT: usize = 52;
 
-/// A producer section as the batch checksum covers it. It is never sent on: the destination would
-/// take the batch for that producer's, and refuse it or drop it as a duplicate.
+/// The part of a batch header that identifies an idempotent producer, as the batch checksum covers
+/// it. A mirror never forwards it: the destination would attribute the batch to that producer, and
+/// refuse it or drop it as a duplicate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Producer([u8; 15]);
 
@@ -79,10 +81,12 @@ impl BatchHeader {
         h
     }
 
-    /// The producer section, or the position of the first reserved byte that is not zero.
+    /// Reads the header's producer section. If a reserved byte is not zero, returns its position as
+    /// the error.
     #[inline]
     pub(super) fn producer(h: &[u8; BATCH_HEADER_LEN]) -> Result<Option<Producer>, usize> {
-        // All at once first: most records have no section, and a loop with an early end is slow.
+        // First test all bytes without a branch. Most records have no producer section, and a loop
+        // that can end early is slower.
         let (_, rest) = h.split_at(PRODUCER_AT);
         if rest.iter().fold(0, |any, byte| any | byte) == 0 {
             return Ok(None);
@@ -107,10 +111,10 @@ impl Producer {
     }
 }
 
-/// One frame inside a blob.
+/// The frame of one message, borrowed from a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
-    /// From the checksum to the end of the user headers.
+    /// The whole frame, from its checksum to the end of the user headers.
     pub(super) bytes: &'a [u8],
     /// Where the next frame begins in the blob.
     pub(super) end: usize,
@@ -151,19 +155,21 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Gives whole frames their place in another batch, and updates their checksums. A checksum that
-/// was wrong stays wrong.
+/// Rewrites the offset and timestamp deltas of frames for another batch, and updates their
+/// checksums. A checksum that was wrong stays wrong, so damage is not hidden.
 pub(super) struct Renumber<'a> {
     /// The offset delta of the first frame.
     pub(super) first: u32,
     /// What is added to each timestamp delta.
     pub(super) later: u32,
-    /// The lanes of these frames and of any after them; empty if they were not verified.
+    /// The saved checksum state of these frames, possibly followed by that of later ones. It is
+    /// empty if the frames were not verified.
     pub(super) lanes: &'a [Lanes],
 }
 
 impl Renumber<'_> {
-    /// Adds the new checksums to `sum`. Returns the length of the last frame.
+    /// Renumbers the frames in place, and adds their new checksums to `sum`. Returns the length of
+    /// the last frame.
     #[inline]
     pub(super) fn apply(mut self, mut blob: &mut [u8], sum: &mut BatchChecksum) -> usize {
         let mut last = 0;
@@ -201,7 +207,8 @@ pub(super) fn unsealed_frame_header(
 #[derive(Debug, Default)]
 pub(super) struct BatchChecksum(Vec<[u8; 8]>);
 
-/// Bytes of the header's fields that are hashed, and the words for them and a producer section.
+/// The length of the header fields that the checksum covers. The next constant is the room for them
+/// and a producer section, in 64-bit words.
 const FIELDS: usize = 44;
 const ROOM: usize = 8;
 
@@ -212,7 +219,8 @@ impl BatchChecksum {
         sum
     }
 
-    /// Begins a batch, whose length must be known to be true.
+    /// Starts the checksum of a batch. The header's length must have been validated, because it
+    /// sizes an allocation.
     #[inline]
     pub(super) fn restart(&mut self, header: &BatchHeader) {
         let most = usize::try_from(header.batch_length).unwrap_or(0) / FRAME_HEADER_LEN;
@@ -235,7 +243,7 @@ impl BatchChecksum {
         }
     }
 
-    /// The checksum of the frames so far under this header.
+    /// Returns the batch checksum of this header and the frames that were added.
     #[inline]
     pub(super) fn finish(&mut self, header: &BatchHeader, producer: Option<Producer>) -> u64 {
         let section = producer.as_ref().map_or(&[][..], |producer| &producer.0);

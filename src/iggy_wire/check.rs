@@ -11,10 +11,10 @@ use super::record::{RecordError, Verify};
 #[derive(Debug)]
 pub(super) struct Checked {
     pub(super) header: BatchHeader,
-    /// Where its frames begin and end.
+    /// The position of the record's frames in the reply.
     pub(super) frames: Range<usize>,
     pub(super) first_delta: u32,
-    /// Where the last frame begins, counted from the first.
+    /// The position of the last frame, counted from the start of the first.
     pub(super) last: usize,
     /// The largest timestamp delta.
     pub(super) longest: u32,
@@ -32,12 +32,12 @@ impl Checked {
     }
 }
 
-/// A record whose first frames are validated.
+/// A record that has arrived only in part, and how far it is validated.
 #[derive(Debug)]
 struct Walk {
     record: Checked,
     producer: Option<Producer>,
-    /// How many frames, and their bytes.
+    /// The number of frames that are validated. The next field is their length in bytes.
     count: u32,
     len: usize,
 }
@@ -46,13 +46,15 @@ struct Walk {
 #[derive(Debug)]
 pub(super) struct Checker {
     verify: Verify,
-    /// The bytes of all records, whether they have arrived or not.
+    /// The total length of the records, including those that have not arrived yet.
     len: usize,
-    /// Where the next record begins, and the offset that names it if it is unreadable.
+    /// The position of the next record. The next field is the offset to name in the error if that
+    /// record is unreadable.
     at: usize,
     expected: u64,
     walk: Option<Walk>,
-    /// The frames' checksums of the latest record.
+    /// Collects the checksums of the latest record's frames, from which its batch checksum is
+    /// computed.
     pub(super) sum: BatchChecksum,
 }
 
@@ -66,8 +68,8 @@ impl Checker {
         Checker { verify, len, at: 0, expected: 0, walk: None, sum: BatchChecksum::default() }
     }
 
-    /// Continues in the bytes that have `arrived`, and returns the next record once it is whole.
-    /// `keep` gets the lanes of every verified frame.
+    /// Continues to validate the bytes that have `arrived`, and returns the next record once it is
+    /// complete. `keep` receives the intermediate checksum state of every verified frame.
     #[inline]
     pub(super) fn next(
         &mut self,
@@ -120,7 +122,7 @@ impl Checker {
         Ok(Walk { record, producer, count: 0, len: 0 })
     }
 
-    /// Validates the further frames that `blob` holds whole.
+    /// Validates the frames that are complete in `blob` and were not validated before.
     #[inline]
     fn add_frames(
         &mut self,

@@ -19,10 +19,11 @@ use std::array::from_fn;
 use twox_hash::XxHash3_64;
 use twox_hash::xxhash3_64::{DEFAULT_SECRET_LENGTH, SecretBuffer};
 
-/// What a block adds to the two lanes that the deltas reach.
+/// The contribution of one 1 KiB block to the two accumulators that depend on the frame's deltas.
 pub(super) type Lanes = [u64; 2];
 
-/// Where the deltas are in the input, and the first of their two lanes.
+/// The position of the deltas in the hashed bytes. The next constant is the first of the two
+/// accumulators that they affect.
 const DELTAS: usize = 16;
 const LANE: usize = DELTAS / 8;
 /// The longest inputs of XXH3's short and middle forms.
@@ -55,7 +56,8 @@ const KEY_MERGE: usize = 11;
 const UNMIX: u64 = 0x08DA_8EE4_1D6D_F849;
 const _: () = const { assert!(MIX.wrapping_mul(UNMIX) == 1) };
 
-/// The checksum of an input. `keep` gets the lanes of each of its [`blocks`].
+/// Computes the checksum of `input`. `keep` receives the [`Lanes`] of each of its [`blocks`], for a
+/// later [`update`].
 #[inline(always)]
 pub(super) fn compute(input: &[u8], keep: impl FnMut(Lanes)) -> u64 {
     if input.len() <= MIDDLE {
@@ -74,8 +76,9 @@ pub(super) fn blocks(len: usize) -> usize {
     if len > MIDDLE { len.div_ceil(BLOCK) } else { 0 }
 }
 
-/// Writes `deltas` into an input of at least 40 bytes, and returns what its checksum `stored`
-/// becomes. `kept` holds the input's lanes from [`compute`]; without them, they are computed here.
+/// Writes `deltas` into `input`, which has at least 40 bytes, and returns the new value of its
+/// checksum `stored`. `kept` holds the lanes that [`compute`] reported for the input. If there are
+/// none, they are computed here.
 #[inline(always)]
 pub(super) fn update(input: &mut [u8], stored: u64, deltas: u64, kept: Option<&[Lanes]>) -> u64 {
     let (sum, old, next) = (unmix(stored), word(input, DELTAS), word(input, DELTAS + 8));

@@ -1,5 +1,5 @@
-//! Replies as values. What a body holds depends on the request it answers, so decoding starts
-//! from [`Expect`], kept by the session for every outstanding request.
+//! Decodes replies. A reply does not say what its body holds, so the client keeps an [`Expect`] for
+//! every outstanding request, and decoding starts from that.
 //!
 //! ```text
 //! result section  count:4 | count x { index:4 code:4 }        metadata operations
@@ -39,43 +39,43 @@ use super::options::value_text;
 /// What the reply to a request must look like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// An empty body.
+    /// The reply to a ping, which has an empty body.
     Ping,
-    /// Cluster nodes.
+    /// The list of the cluster's nodes.
     Cluster,
-    /// Option catalogue.
+    /// The list of the topic options that the server knows.
     Options,
-    /// Stream list.
+    /// The list of all streams.
     Streams,
-    /// One stream or nothing.
+    /// One stream, or an empty body if it does not exist.
     Stream,
-    /// Topic list.
+    /// The list of a stream's topics.
     Topics,
-    /// One topic or nothing.
+    /// One topic, or an empty body if it does not exist.
     Topic,
-    /// Result section and the new stream.
+    /// The result codes of the operation, followed by the new stream.
     StreamCreated,
-    /// Result section and the new topic.
+    /// The result codes of the operation, followed by the new topic.
     TopicCreated,
-    /// Result section.
+    /// Only the result codes of the operation.
     PartitionsCreated,
-    /// Batch records.
+    /// The records that a poll returns.
     Polled,
-    /// A node.
+    /// The node that leads a partition.
     Primary,
-    /// Confirmations; of this partition, if the send named one.
+    /// The offset at which the messages of a send were appended.
     Sent {
-        /// Partition the send named.
+        /// The partition that the reply must confirm, unless the server was free to choose one.
         partition: Option<u32>,
     },
-    /// An empty body.
+    /// The reply to a logout, which has an empty body.
     LoggedOut,
 }
 
 /// What a login reply says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
-    /// Goes into every later header.
+    /// The session id, which every later request carries in its header.
     pub session: u64,
     /// The server's build, for example `0.9.0`.
     pub server_version: String,
@@ -147,7 +147,8 @@ impl Expect {
     }
 }
 
-/// The reply to a request that expects `expect`: an answer or the server's refusal.
+/// Decodes the reply to a request that expects `expect`. The inner error is a refusal by the
+/// server, and the outer one a malformed reply.
 pub fn decode(
     expect: Expect,
     header: &ReplyHeader,
@@ -216,8 +217,8 @@ pub fn decode_login(
     Ok(Ok(Login { session: login.session, server_version: login.server_version.to_string() }))
 }
 
-/// The one place that looks for errors: `status`, then the result section if the operation has
-/// one. What is left of the body is the payload.
+/// Checks a reply for a refusal: first the header's `status`, then the result codes at the start of
+/// the body, if the operation has them. Returns the rest of the body.
 pub fn outcome(header: &ReplyHeader, body: Bytes) -> Result<Result<Bytes, ServerError>, WireError> {
     if header.status != 0 {
         return Ok(Err(ServerError { code: header.status }));
@@ -243,7 +244,8 @@ pub fn outcome(header: &ReplyHeader, body: Bytes) -> Result<Result<Bytes, Server
     Ok(Err(ServerError { code }))
 }
 
-/// Login, metadata operations with their internal forms, and consumer offset writes.
+/// Whether the reply's body starts with result codes. That holds for a login, for changes of
+/// metadata, and for writes of consumer offsets.
 fn has_result_section(operation: u8) -> bool {
     matches!(operation, 1 | 64..=68 | 72..=74 | 128..=150 | 161 | 162)
 }

@@ -1,4 +1,5 @@
-//! The two protocols that this program speaks, named after the servers that speak them.
+//! The two versions of Iggy's protocol that this program speaks. They are called dialects, and
+//! named after the server versions 0.9 and 0.10.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Requests as bytes: one small head buffer, allocated at its exact size, and for a send the
-//! record's frames by reference, so that a driver needs one vectored write and copies no payload.
+//! Encodes requests. A request becomes one small buffer of exactly its size. A send also refers to
+//! the frames of its record, so the driver needs one vectored write and copies no payload.
 //!
 //! ```text
 //! poll  header | consumer 01 01 04 id:4 | stream | topic | 01 partition:4
@@ -81,16 +81,16 @@ pub struct Outgoing {
 /// The header fields that do not depend on the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// Client id.
+    /// The id that the client chose at its login.
     pub client: u128,
-    /// Session from the login reply; 0 in a login.
+    /// The session id from the reply to the login, or 0 in the login itself.
     pub session: u64,
-    /// Request number; 0 in a login.
+    /// The request's number, which its reply repeats. It is 0 in a login.
     pub number: u64,
 }
 
 impl fmt::Debug for Outgoing {
-    // May hold a password.
+    // The bytes are not printed, because a login request contains the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Outgoing({} bytes)", self.len())
     }
@@ -103,23 +103,24 @@ impl Outgoing {
         self.parts().map(Bytes::len).fold(0, usize::saturating_add)
     }
 
-    /// Its bytes in order, in several pieces.
+    /// Iterates over the buffers that make up the request, in order.
     pub fn parts(&self) -> impl Iterator<Item = &Bytes> {
         [&self.head].into_iter().chain(&self.tail).chain(&self.more)
     }
 
-    /// The same frame, whose head is wiped when it is dropped.
+    /// Returns the same request in a buffer that is overwritten with zeros when it is dropped.
     pub(super) fn wiped(self) -> Outgoing {
         Outgoing { head: wiped(self.head.into()), ..self }
     }
 }
 
-/// The frame of `request`.
+/// Encodes `request` for server 0.9.
 pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireError> {
     draft(request)?.seal_with_checksum(envelope)
 }
 
-/// The frame of `request` without its header, which is where the dialects differ.
+/// Encodes the body of `request`, and leaves the header empty because it differs between the server
+/// versions.
 pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
     let (mut tail, mut more) = (None, Vec::new());
     let (operation, head) = match request {
@@ -181,7 +182,7 @@ pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
     Ok(Draft { operation, code: command_code(request), head, tail, more })
 }
 
-/// The frame that logs in; it is wiped when it is dropped.
+/// Encodes a login. Its buffer is overwritten with zeros when it is dropped.
 pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing, WireError> {
     let version_info = ClientVersionInfo {
         protocol_version: IGGY_PROTOCOL_VERSION,
@@ -213,7 +214,8 @@ pub fn send_frame_len(stream: &str, topic: &str, to: SendTo, record_len: usize) 
         .fold(0, usize::saturating_add)
 }
 
-/// The command code of a read, 0 for an operation that has a byte of its own.
+/// The command code in the header of a read. It is 0 for a write, which the header's operation byte
+/// identifies.
 pub(crate) fn command_code(request: &Request) -> u32 {
     match request {
         Request::Ping => codes::PING_CODE,
@@ -249,7 +251,7 @@ fn poll(
     poll_at(stream, topic, partition, strategy, count, auto_commit)
 }
 
-/// A poll with the kind and the value of any strategy.
+/// Encodes a poll whose starting point is given as the protocol's strategy code and its value.
 pub(super) fn poll_at(
     stream: &str,
     topic: &str,
@@ -342,7 +344,7 @@ impl Draft {
     }
 }
 
-/// From the stream through the message count.
+/// The length of a send's fields from the stream name through the message count.
 fn send_metadata_len(stream: &str, topic: &str, to: SendTo) -> usize {
     let to_len = match to {
         SendTo::Partition(_) => 6,
@@ -374,8 +376,8 @@ fn secret(what: &'static str, text: &str) -> Result<String, WireError> {
     }
 }
 
-/// Options the server reads as 64-bit numbers. As text it takes some of them only with a unit
-/// (`message_expiry` as a duration), so a plain number goes typed.
+/// The topic options that are sent as 64-bit numbers. If they were sent as text, the server would
+/// require a unit for some of them, such as a duration for `message_expiry`.
 const WIDE_OPTIONS: [&str; 4] =
     ["message_expiry", "max_topic_size", "segment_size", "size_of_messages_required_to_save"];
 const KIND_UINT64: u8 = 12;

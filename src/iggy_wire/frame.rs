@@ -26,7 +26,8 @@ pub type HeaderBytes = [u8; HEADER_LEN];
 
 /// Operation byte of a login.
 pub const OP_REGISTER: u8 = 1;
-/// Operation byte of everything that is not replicated; the code says what it is.
+/// The operation byte of every request that is not replicated, such as a poll. The header's `code`
+/// says which request it is.
 pub const OP_NON_REPLICATED: u8 = 2;
 /// Operation byte of a logout.
 pub const OP_LOGOUT: u8 = 3;
@@ -34,13 +35,13 @@ pub const OP_LOGOUT: u8 = 3;
 pub const OP_TOPIC_CREATED: u8 = 64;
 /// Operation byte in *replies* to [`OP_CREATE_PARTITIONS`].
 pub const OP_PARTITIONS_CREATED: u8 = 65;
-/// Operation byte.
+/// The operation byte of a request that creates a stream.
 pub const OP_CREATE_STREAM: u8 = 128;
-/// Operation byte.
+/// The operation byte of a request that creates a topic.
 pub const OP_CREATE_TOPIC: u8 = 132;
-/// Operation byte.
+/// The operation byte of a request that adds partitions.
 pub const OP_CREATE_PARTITIONS: u8 = 136;
-/// Operation byte.
+/// The operation byte of a request that appends messages.
 pub const OP_SEND: u8 = 160;
 
 const HEADER_SIZE: u64 = 256;
@@ -63,7 +64,7 @@ pub struct RequestHeader {
     pub request: u64,
     /// The operation byte.
     pub operation: u8,
-    /// From the login reply; 0 in a login.
+    /// The session id from the reply to the login, or 0 in the login itself.
     pub session: u64,
     /// The command code if `operation` is [`OP_NON_REPLICATED`], else 0.
     pub code: u32,
@@ -74,21 +75,24 @@ pub struct RequestHeader {
 pub struct ReplyHeader {
     /// Frame length: header and body.
     pub size: u32,
-    /// Echo of the request's stamp.
+    /// The `request_checksum` of the request, which the server repeats.
     pub request_checksum: u128,
-    /// Not a match key: servers put different kinds of ids here.
+    /// A client id. Do not match replies by it, because servers put different kinds of ids here.
     pub client: u128,
-    /// Session or log position.
+    /// The session id in the reply to a login, and otherwise a position in the server's replicated
+    /// log.
     pub op: u64,
-    /// Log position that is committed.
+    /// The position up to which the server's replicated log is committed.
     pub commit: u64,
-    /// Commit time, microseconds, 0 on local answers.
+    /// When the operation was committed, in microseconds. It is 0 for a request that is not
+    /// replicated.
     pub timestamp: u64,
-    /// Echo of the request number.
+    /// The number of the request that this reply answers.
     pub request: u64,
-    /// Echo of the operation, or its internal form.
+    /// The operation byte of the request, or that of the internal operation into which the server
+    /// turned it.
     pub operation: u8,
-    /// 0, or an error code and an empty body.
+    /// 0 for success. Otherwise it is an error code, and the body is empty.
     pub status: u32,
 }
 
@@ -101,16 +105,16 @@ pub struct EvictionHeader {
     pub newest_protocol: u32,
     /// Oldest protocol the server accepts, packed, with reason 14 only.
     pub oldest_protocol: u32,
-    /// Why, see [`super::error::eviction_words`].
+    /// The code of the reason; see [`super::error::eviction_words`].
     pub reason: u8,
 }
 
 /// What a server sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerHeader {
-    /// An answer.
+    /// The reply to a request.
     Reply(ReplyHeader),
-    /// The end of the session.
+    /// The notice that the server has ended the session.
     Eviction(EvictionHeader),
 }
 
@@ -159,7 +163,7 @@ impl RequestHeader {
 }
 
 impl ReplyHeader {
-    /// The header as bytes; for servers.
+    /// Encodes the header. Only a server, such as the built-in broker, needs this.
     pub fn encode(&self) -> HeaderBytes {
         let mut h = [0; HEADER_LEN];
         put::<48, 4, 256>(&mut h, self.size.to_le_bytes());
@@ -192,7 +196,7 @@ impl ReplyHeader {
 }
 
 impl EvictionHeader {
-    /// The header as bytes; for servers.
+    /// Encodes the header. Only a server, such as the built-in broker, needs this.
     pub fn encode(&self) -> HeaderBytes {
         let mut h = [0; HEADER_LEN];
         put::<48, 4, 256>(&mut h, 256u32.to_le_bytes());

@@ -62,13 +62,13 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    /// Bytes that follow their length of one byte.
+    /// Reads a one-byte length, and then that many bytes.
     pub(super) fn short(&mut self, what: &'static str) -> Result<&'a [u8], WireError> {
         let length = self.u8(what)?;
         self.bytes(length.into(), what)
     }
 
-    /// Bytes that follow their length of four bytes.
+    /// Reads a four-byte length, and then that many bytes.
     pub(super) fn long(&mut self, what: &'static str) -> Result<&'a [u8], WireError> {
         let length = self.u32(what)?;
         self.bytes(wide(length), what)
@@ -90,7 +90,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Text of at least `least` bytes, 0 or 1, after its length of one byte.
+/// Writes a one-byte length and the text. `least` is the shortest length that is allowed, 0 or 1.
 pub(super) fn put_short(
     buf: &mut BytesMut,
     what: &'static str,
@@ -104,7 +104,7 @@ pub(super) fn put_short(
     Ok(())
 }
 
-/// A stream or a topic, by name.
+/// Writes the identifier of a stream or a topic, as a name.
 pub(super) fn put_name(
     buf: &mut BytesMut,
     what: &'static str,
@@ -114,7 +114,7 @@ pub(super) fn put_name(
     put_short(buf, what, name, 1)
 }
 
-/// A consumer that is no group, by number.
+/// Writes the identifier of a single consumer, as a number.
 pub(super) fn put_consumer(buf: &mut BytesMut, id: u32) {
     buf.put_slice(&[1, 1, 4]);
     buf.put_u32_le(id);

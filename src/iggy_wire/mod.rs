@@ -1,9 +1,13 @@
 //! The Iggy client protocol, sans-IO: bytes ↔ values, no sockets, clocks or threads.
 //!
-//! Every frame is a 256-byte header and a body; see [`frame`]. A [`session::Session`] numbers
-//! requests and matches replies. [`record`] checks polled batch records and makes them sendable
-//! without touching payloads. Incomplete input is `Ok(None)`, malformed input a typed error.
-//! These speak the protocol of server 0.9, and [`v010`] has what differs for 0.10.
+//! Every request and reply is a 256-byte header and a body; see [`frame`]. [`encode`] writes
+//! requests and [`decode`] reads replies. Incomplete input is `Ok(None)`, and malformed input a
+//! typed error. These speak the protocol of server 0.9, and [`v010`] has what differs for 0.10.
+//!
+//! Iggy stores messages in *records*, which correspond to Kafka's record batches: a batch header,
+//! followed by one *frame* for each message. The frames together are the record's *blob*.
+//! [`record`] and [`run`] check polled records and prepare them for another cluster without
+//! touching their payloads, and [`assemble`] builds new ones.
 
 pub mod assemble;
 mod blob;

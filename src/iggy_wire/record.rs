@@ -1,4 +1,5 @@
-//! Batch records as polled, and their relay to another cluster without touching payloads.
+//! Validates the records of a poll reply, and prepares them to be sent to another cluster without
+//! touching their payloads.
 //!
 //! [`scan`] verifies that a record consists of whole frames, that offset deltas increase by one and
 //! that reserved bytes are zero; with [`Verify::Full`] it also verifies every checksum. Only a
@@ -23,9 +24,9 @@ pub use super::build::{Message, build_record, encode_header};
 /// Whether every message checksum is computed on the way through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verify {
-    /// Framing, batch checksum and every message checksum.
+    /// Check the lengths and offsets, the batch checksum, and the checksum of every message.
     Full,
-    /// Framing only.
+    /// Check only the lengths and offsets.
     FramingOnly,
 }
 
@@ -47,13 +48,13 @@ pub struct Record {
 pub struct MessageView<'a> {
     /// Absolute offset: base offset + offset delta.
     pub offset: u64,
-    /// Message id, 0 allowed.
+    /// The message's id, which may be 0.
     pub id: u128,
     /// Absolute origin timestamp, microseconds.
     pub origin_timestamp: u64,
-    /// Payload.
+    /// The message's payload.
     pub payload: &'a [u8],
-    /// User headers as the TLV bytes on the wire.
+    /// The user headers in Iggy's type-length-value encoding.
     pub user_headers: &'a [u8],
 }
 
@@ -63,22 +64,23 @@ pub struct MessageView<'a> {
 pub struct Relay {
     header: BatchHeader,
     blob: Bytes,
-    /// The frames after those of `blob`, from other buffers.
+    /// In a merged batch, the frames that follow those of `blob` and lie in other buffers.
     more: Vec<Bytes>,
     first_offset: u64,
 }
 
-/// A record that must not be sent on, named by offset.
+/// Says that a record is invalid and must not be forwarded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("record at offset {offset}: {why}")]
 pub struct RecordError {
-    /// Offset of the message at fault, or the record's first offset, or as far as is known.
+    /// The offset of the invalid message. If that is unknown, the first offset of its record, or
+    /// else the offset after the previous record.
     pub offset: u64,
     /// What is wrong with it.
     pub why: String,
 }
 
-/// Cuts a poll reply's records apart and checks each.
+/// Splits the records of a poll reply, and validates each.
 pub fn scan(records: &Bytes, verify: Verify) -> Result<Vec<Record>, RecordError> {
     let (mut checker, mut found) = (Checker::new(records.len(), verify), Vec::new());
     while let Some(checked) = checker.next(records, drop)? {
@@ -119,7 +121,7 @@ impl Record {
     pub fn first_offset(&self) -> u64 {
         self.base_offset.saturating_add(u64::from(self.first_delta))
     }
-    /// Where the record begins in the log, even if the reply has cut its head.
+    /// The offset at which the stored record begins, even if the reply lacks its first messages.
     pub(crate) fn base_offset(&self) -> u64 {
         self.base_offset
     }
@@ -127,16 +129,17 @@ impl Record {
     pub fn next_offset(&self) -> u64 {
         self.first_offset().saturating_add(u64::from(self.count))
     }
-    /// Messages, at least 1.
+    /// The number of messages, which is at least 1.
     pub fn count(&self) -> u32 {
         self.count
     }
-    /// Bytes of header and frames.
+    /// The length of the header and the frames, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a record holds at least one message")]
     pub fn len(&self) -> usize {
         BATCH_HEADER_LEN.saturating_add(self.blob.len())
     }
-    /// True when the first frame's delta is not 0: sending it means renumbering every frame.
+    /// Whether the record lacks its first messages. Every frame must then be renumbered before the
+    /// record is sent.
     pub fn is_head_cut(&self) -> bool {
         self.first_delta != 0
     }
@@ -155,7 +158,7 @@ impl Record {
         };
         Frame::at(&self.blob, self.last).map_or(nothing, |frame| self.view(&frame))
     }
-    /// Without the messages below `offset`; `None` if nothing is left. Shares the buffer.
+    /// Drops the messages below `offset` without copying. Returns `None` if no message is left.
     pub fn from_offset(self, offset: u64) -> Option<Record> {
         let dropped = match offset.checked_sub(self.first_offset()) {
             None | Some(0) => return Some(self),
@@ -171,7 +174,7 @@ impl Record {
             ..self
         })
     }
-    /// Only the first `count` messages (at least 1). Shares the buffer.
+    /// Returns the first `count` messages, but at least one, without copying.
     pub fn truncated(&self, count: u32) -> Record {
         let count = count.max(1);
         if count >= self.count {
@@ -185,8 +188,9 @@ impl Record {
             }
         }
     }
-    /// Ready to send. Whole or tail-cut: new header, blob by reference. Head-cut: a renumbered
-    /// copy; what the mirror sends is renumbered where it lies, see [`super::run`].
+    /// Prepares the record for a send. It gets a new header, and its frames are shared. Only a
+    /// record that lacks its first messages is copied, in order to renumber it. The mirror avoids
+    /// that copy too; see [`super::run`].
     pub fn relay(&self) -> Relay {
         let header = BatchHeader {
             origin_timestamp: self.origin_timestamp,
@@ -213,7 +217,8 @@ impl Record {
         })
     }
 
-    /// Origin timestamps saturate: no server checks them, and the relay copies both parts.
+    /// Describes the message in `frame`. Its origin timestamp saturates instead of overflowing: no
+    /// server validates the base and the delta, and a mirror forwards both unchanged.
     fn view<'a>(&self, frame: &Frame<'a>) -> MessageView<'a> {
         MessageView {
             offset: self.base_offset.saturating_add(u64::from(frame.offset_delta)),
@@ -234,7 +239,8 @@ impl Relay {
         let whole = scan(&self.stored(0, 0, 0), Verify::Full).ok()?.pop()?;
         Some(whole.from_offset(count.into())?.relay())
     }
-    /// The id and the user headers of each message of a record that was built, and not joined.
+    /// Iterates over the id and the user headers of each message. It works only for a record that
+    /// was built here, not for a merged one.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (u128, &[u8])> {
         let next = |frame: &Frame<'_>| Frame::at(&self.blob, frame.end);
         std::iter::successors(Frame::at(&self.blob, 0), next).map(|it| (it.id, it.user_headers))
@@ -243,11 +249,11 @@ impl Relay {
     pub(crate) fn first_id(&self) -> Option<u128> {
         Frame::at(&self.blob, 0).map(|frame| frame.id)
     }
-    /// Messages.
+    /// The number of messages.
     pub fn count(&self) -> u32 {
         self.header.message_count
     }
-    /// Bytes of header and frames.
+    /// The length of the header and the frames, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a relay holds at least one message")]
     pub fn len(&self) -> usize {
         let parts = [&self.blob].into_iter().chain(&self.more).map(Bytes::len);
@@ -261,7 +267,8 @@ impl Relay {
     pub fn header(&self) -> [u8; BATCH_HEADER_LEN] {
         self.header.bytes()
     }
-    /// The frames, deltas 0, 1, 2 …, or the first of them where [`Relay::more`] follow.
+    /// The frames, whose offset deltas count up from 0. In a merged batch, the rest of them are in
+    /// [`Relay::more`].
     pub fn blob(&self) -> &Bytes {
         &self.blob
     }
@@ -269,7 +276,7 @@ impl Relay {
     pub fn more(&self) -> &[Bytes] {
         &self.more
     }
-    /// The frames alone, to use their buffer again.
+    /// Returns the buffer of the frames, so that the caller can reuse it.
     pub fn into_blob(self) -> Bytes {
         self.blob
     }
@@ -291,12 +298,13 @@ impl Relay {
         Bytes::from(bytes)
     }
 
-    /// A batch that was built, its header complete.
+    /// Wraps a batch that was built here. `header` must already have its length and its checksum.
     pub(super) fn sealed(blob: Bytes, header: BatchHeader) -> Relay {
         Relay { blob, more: Vec::new(), header, first_offset: 0 }
     }
 
-    /// A merged batch, its header complete.
+    /// Wraps a batch that was made from polled records. `header` must already have its length and
+    /// its checksum.
     pub(super) fn merged(
         blob: Bytes,
         more: Vec<Bytes>,
@@ -306,7 +314,7 @@ impl Relay {
         Relay { blob, more, header, first_offset }
     }
 
-    /// Fills in length and checksum.
+    /// Wraps `blob`, and computes the length and the checksum for its header.
     pub(super) fn seal(blob: Bytes, mut header: BatchHeader, first_offset: u64) -> Relay {
         let length = BATCH_HEADER_LEN.saturating_add(blob.len());
         header.batch_length = u64::try_from(length).unwrap_or(u64::MAX);

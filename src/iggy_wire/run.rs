@@ -1,4 +1,5 @@
-//! Unsent records, held in the buffers of their poll replies.
+//! Holds the records that a mirror has polled and not yet sent, and cuts or merges them into
+//! batches. The records stay in the buffer of their poll reply.
 //!
 //! ```text
 //! a poll reply      header frames | header frames | header frames …
@@ -7,10 +8,13 @@
 //! small records            frames frames frames                       moved together, renumbered
 //! ```
 //!
-//! A [`Run`] owns the buffer of its reply and hands out disjoint parts of it. So sent bytes are
-//! never written again, only unsent bytes are rewritten, and merging needs no extra memory. A
-//! merged batch has one part per reply and per large record. A record without its first messages is
-//! always renumbered before it is sent, or the destination would lose messages.
+//! A [`Run`] owns the buffer of one reply, and hands out disjoint parts of it. Bytes that were sent
+//! are therefore never written again, and merging needs no extra memory. A merged batch is written
+//! from several parts: one for each reply, and one for each large record.
+//!
+//! Each frame stores its offset as a delta from the start of its batch. To *renumber* frames is to
+//! rewrite those deltas, and their checksums, for a new batch. A record that has lost its first
+//! messages must be renumbered before it is sent, or the destination would lose messages.
 
 mod scan;
 
@@ -26,44 +30,49 @@ use super::layout::wide;
 use super::record::{MessageView, Relay};
 use crate::sabotage::{self, Sabotage};
 
-/// The most replies in one merged batch.
+/// The most poll replies whose records go into one merged batch.
 pub const PARTS_MOST: usize = 16;
-/// A merge moves records up to this length together. A larger one gets its own entry in the list
-/// of a vectored write.
+/// When records are merged, those up to this length are moved next to each other. A larger one
+/// stays where it is, and becomes a separate part of the vectored write.
 pub const SMALL_RECORD: usize = 64 * 1024;
 /// The most messages in a merged batch. Servers were observed to accept this many.
 pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 
-/// The records of one poll reply that are not sent yet: checked, and without holes.
+/// The records of one poll reply that are not sent yet. They are validated, and their offsets are
+/// consecutive.
 #[derive(Debug)]
 pub struct Run {
-    /// The frames of the record in front, then whole records.
+    /// The frames of the first record without its header, followed by the other records with their
+    /// headers.
     bytes: BytesMut,
     front: Front,
     notes: Notes,
     next_offset: u64,
     last: Tail,
-    /// The record before the last one, as far as it is known.
+    /// The record before the last one. It is `None` if there is none, or if [`Run::without_last`]
+    /// has been called.
     before: Option<Tail>,
 }
 
-/// The record in front of a run; its header is gone from the buffer.
+/// Describes the first record of a run, whose header is no longer in the buffer.
 #[derive(Clone, Copy, Debug)]
 struct Front {
     first_offset: u64,
     count: u32,
     origin_timestamp: u64,
-    /// No message has a larger timestamp delta.
+    /// An upper bound for the timestamp deltas of the record's messages.
     longest: u32,
-    /// Bytes of its frames.
+    /// The length of the record's frames, in bytes.
     len: usize,
-    /// Where the lanes of its frames begin in [`Notes::lanes`].
+    /// The index in [`Notes::lanes`] at which the saved checksum state of the record's frames
+    /// begins.
     lanes_at: usize,
     /// The index of the next record in [`Notes::later`].
     next: usize,
 }
 
-/// The first messages of the record in front: their number, their bytes and their lanes.
+/// The size of the first messages of a record: their number, their bytes, and their entries in
+/// [`Notes::lanes`].
 #[derive(Default)]
 struct Head {
     count: u32,
@@ -71,11 +80,13 @@ struct Head {
     lanes: usize,
 }
 
-/// The sizes at the end of a record.
+/// Describes one of the last two records of a run, so that the last can be read or dropped without
+/// a scan.
 #[derive(Clone, Copy, Debug)]
 struct Tail {
     first_offset: u64,
-    /// Its messages, including those that precede the reply.
+    /// The number of messages in the record, including any at its start that the poll did not
+    /// return.
     count: u32,
     origin_timestamp: u64,
     /// The length of its header and frames.
@@ -87,11 +98,11 @@ struct Tail {
 /// The limits of one send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most bytes of a batch's header and frames that fit a request.
+    /// The largest batch that fits a request, in bytes of header and frames.
     pub bytes: usize,
     /// The most bytes of a batch that merges several records.
     pub merged: usize,
-    /// Messages of a batch, at least 1.
+    /// The most messages in a batch. It must be at least 1.
     pub messages: u32,
     /// Records above this many bytes are not merged.
     pub large: usize,
@@ -103,11 +114,11 @@ pub struct Batch {
     relay: Relay,
     records: u32,
     origin_timestamp: u64,
-    /// Length of the last frame.
+    /// The length of the last message's frame, in bytes.
     last: usize,
 }
 
-/// The runs that wait, in order.
+/// The queue of a feed's unsent runs, in the order of their offsets.
 #[derive(Debug, Default)]
 pub struct Runs {
     runs: VecDeque<Run>,
@@ -121,13 +132,13 @@ impl Front {
         Front { first_offset, count, origin_timestamp, longest, len, lanes_at, next }
     }
 
-    /// The record after this one.
+    /// Describes the record that follows this one in its run, if any.
     fn following(&self, notes: &Notes) -> Option<Front> {
         let note = notes.later.get(self.next)?;
         Some(Front::new(self.next_offset(), *note, self.next.saturating_add(1)))
     }
 
-    /// Removes the messages of `head`, with which the record begins.
+    /// Removes the record's first messages, whose size is `head`.
     fn drop_head(&mut self, head: &Head) {
         self.first_offset = self.first_offset.saturating_add(u64::from(head.count));
         self.count = self.count.saturating_sub(head.count);
@@ -139,12 +150,13 @@ impl Front {
         self.first_offset.saturating_add(u64::from(self.count))
     }
 
-    /// The origin timestamps of the record and of its newest message; `None` on overflow.
+    /// The record's own origin timestamp and that of its newest message, or `None` if the latter
+    /// overflows.
     fn span(&self) -> Option<(u64, u64)> {
         Some((self.origin_timestamp, self.origin_timestamp.checked_add(self.longest.into())?))
     }
 
-    /// Header and frames.
+    /// The length of the record with its header, in bytes.
     fn size(&self) -> usize {
         BATCH_HEADER_LEN.saturating_add(self.len)
     }
@@ -161,7 +173,7 @@ impl Run {
         self.next_offset
     }
 
-    /// Messages, at least 1.
+    /// The number of messages, which is at least 1.
     pub fn count(&self) -> u64 {
         self.next_offset.saturating_sub(self.front.first_offset)
     }
@@ -178,18 +190,20 @@ impl Run {
         Some(view(&frame, self.next_offset.saturating_sub(1), self.last.origin_timestamp))
     }
 
-    /// Bytes of the last record, and of those before it.
+    /// Returns the length of the last record and the total length of the records before it, in
+    /// bytes.
     pub fn last_and_rest(&self) -> (usize, usize) {
         let all = self.bytes.len().saturating_add(BATCH_HEADER_LEN);
         (self.last.len, all.saturating_sub(self.last.len))
     }
 
-    /// The messages of the record before the last, and those of the last up to the reply's end.
+    /// Returns the message counts of the last record but one and of the last record. The reply may
+    /// have ended within the last record.
     pub(crate) fn last_counts(&self) -> (Option<u32>, u32) {
         (self.before.map(|before| before.count), self.last.count)
     }
 
-    /// Without the last record; `None` if it is the only one, or if one was dropped before.
+    /// Drops the last record. Returns `None` if it is the only one, or if this was called before.
     pub fn without_last(mut self) -> Option<Run> {
         let before = self.before.take()?;
         let rest = self.bytes.len().checked_sub(self.last.len)?;
@@ -200,7 +214,7 @@ impl Run {
         Some(self)
     }
 
-    /// Without the messages below `offset`; `None` if nothing is left.
+    /// Drops the messages below `offset`. Returns `None` if no message is left.
     pub fn from_offset(mut self, offset: u64) -> Option<Run> {
         while self.front.next_offset() <= offset {
             self.bytes.advance(self.front.len.min(self.bytes.len()));
@@ -216,12 +230,12 @@ impl Run {
         Some(self)
     }
 
-    /// The memory that it takes beside its reply's buffer.
+    /// The bytes of the run's index, which it needs in addition to the reply's buffer.
     pub(crate) fn overhead(&self) -> u64 {
         u64::try_from(self.notes.size()).unwrap_or(u64::MAX)
     }
 
-    /// The records and where their frames end.
+    /// Iterates over the records, each with the position in the buffer at which its frames end.
     fn records(&self) -> impl Iterator<Item = (Front, usize)> {
         let mut next = Some((self.front, 0_usize));
         std::iter::from_fn(move || {
@@ -254,22 +268,22 @@ impl Run {
 }
 
 impl Batch {
-    /// As a request carries it.
+    /// The batch in the form that a send request takes.
     pub fn relay(&self) -> &Relay {
         &self.relay
     }
 
-    /// Upstream records, whole or in part.
+    /// The number of upstream records that the batch contains, wholly or in part.
     pub fn records(&self) -> u32 {
         self.records
     }
 
-    /// Messages.
+    /// The number of messages.
     pub fn count(&self) -> u32 {
         self.relay.count()
     }
 
-    /// Bytes of header and frames.
+    /// The length of the header and the frames, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a batch holds at least one message")]
     pub fn len(&self) -> usize {
         self.relay.len()
@@ -308,19 +322,21 @@ fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageVie
 struct Plan {
     records: u32,
     count: u32,
-    /// Bytes of the frames.
+    /// The length of all frames, in bytes.
     len: usize,
-    /// Oldest and newest origin timestamp; `None` where the first record goes alone.
+    /// The oldest and the newest origin timestamp, or `None` if the first record must be sent by
+    /// itself.
     span: Option<(u64, u64)>,
     next_offset: u64,
-    /// Runs that go out as a whole.
+    /// The number of runs that are sent completely.
     runs: usize,
-    /// The last record of the following run that is also sent, and where it ends.
+    /// If a part of the next run is sent too: the last record of that part, and the position at
+    /// which it ends.
     rest: Option<(Front, usize)>,
 }
 
 impl Plan {
-    /// Adds a record if it fits.
+    /// Adds a record to the batch if it stays within `limits`, and returns whether it did.
     fn takes(&mut self, record: &Front, limits: &Limits) -> bool {
         let len = self.len.saturating_add(record.len);
         let size = BATCH_HEADER_LEN.saturating_add(len);
@@ -330,7 +346,8 @@ impl Plan {
             return false;
         }
         if self.records == 0 {
-            // Alone it needs no span.
+            // A record that is sent by itself keeps its timestamp deltas, so their range does not
+            // matter.
             self.span = if is_large { None } else { record.span() };
         } else {
             let is_next = record.first_offset == self.next_offset;
@@ -340,7 +357,8 @@ impl Plan {
             }
             let spans = self.span.zip(record.span());
             let span = spans.map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
-            // A frame's timestamp is a 32-bit delta from the batch's.
+            // A frame stores its timestamp as a 32-bit delta from the batch's, which limits the
+            // range of a batch.
             let Some(span) = span.filter(|(old, new)| new.abs_diff(*old) <= u64::from(u32::MAX))
             else {
                 return false;
@@ -376,12 +394,12 @@ impl Runs {
         self.bytes
     }
 
-    /// Offset of the first message that waits.
+    /// The offset of the first unsent message.
     pub fn first_offset(&self) -> Option<u64> {
         self.runs.front().map(Run::first_offset)
     }
 
-    /// The first message that waits.
+    /// The first unsent message.
     pub(crate) fn first(&self) -> Option<MessageView<'_>> {
         self.runs.front()?.first()
     }
@@ -418,7 +436,7 @@ impl Runs {
         plan
     }
 
-    /// The records of `plan` as one batch.
+    /// Removes the records that `plan` has selected from the queue, and merges them into one batch.
     fn merged(&mut self, plan: &Plan) -> Option<Batch> {
         let (oldest, _) = plan.span?;
         let length = BATCH_HEADER_LEN.saturating_add(plan.len);
@@ -448,12 +466,14 @@ impl Runs {
 fn alone(run: &mut Run) -> Option<Batch> {
     let (front, seals) = (run.front, &run.notes.seals);
     let frames = run.bytes.split_to(std::mem::take(&mut run.front.len));
-    // A record that has lost its first messages begins at an offset without a seal.
+    // Checksums are precomputed for whole records only. A record that has lost its first messages
+    // starts at another offset, so the search finds none.
     let seal = seals.binary_search_by_key(&front.first_offset, |seal| seal.first_offset);
     renumbered_if_cut(front, frames, &run.notes, seal.ok().and_then(|at| seals.get(at).copied()))
 }
 
-/// The first messages of the record in front, as many as fit; the others stay.
+/// Splits a batch off the first record, which is too large for one send. The rest of the record
+/// stays in the run.
 fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
     let mut count = run.front.count.min(limits.messages.max(1));
     loop {
@@ -501,25 +521,25 @@ fn renumbered_if_cut(
 
 /// A merged batch under construction.
 struct Merge {
-    /// Origin timestamp of the batch; no record of it has an older one.
+    /// The origin timestamp of the batch, which is the oldest of its records.
     oldest: u64,
     sum: BatchChecksum,
     parts: VecDeque<Bytes>,
     records: u32,
-    /// Messages so far.
+    /// The number of messages that have been added.
     count: u32,
-    /// Length of the last frame.
+    /// The length of the last frame that was added, in bytes.
     last: usize,
 }
 
 impl Merge {
-    /// `header` as it will be sent, but for the checksum.
+    /// Starts a batch. `header` must be complete except for its checksum.
     fn new(header: &BatchHeader) -> Merge {
         let (sum, parts) = (BatchChecksum::new(header), VecDeque::new());
         Merge { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
     }
 
-    /// Frames that are numbered from 0 already.
+    /// Adds the frames of one record unchanged. Their offset deltas must already start at 0.
     fn keep(&mut self, frames: BytesMut) {
         let mut at = 0;
         while let Some(frame) = Frame::at(&frames, at) {
@@ -531,8 +551,8 @@ impl Merge {
         self.parts.push_back(frames.freeze());
     }
 
-    /// Renumbers in place the frames of `record`, which start the buffer, and of the records after
-    /// it. The headers between them are left out.
+    /// Adds `record`, whose frames start `bytes`, and the records that follow it there. Their
+    /// frames are renumbered in place, and the batch headers between them are left out.
     fn settle(&mut self, mut record: Front, mut bytes: BytesMut, notes: &Notes) {
         let (mut from, mut to) = (0, 0);
         loop {

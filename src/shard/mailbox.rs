@@ -1,9 +1,11 @@
 //! Channels between the control thread and the shards.
 //!
-//! A mailbox is a bounded queue and a waker. The sender never blocks: a full queue returns the
-//! message, and the sender keeps it for its next turn (I5, I6). A wake-up is one byte in a socket
-//! pair, written only if none is pending, so a burst costs one wake-up. The reader resets the waker
-//! *before* it drains the queue, so a message that arrives in between wakes it again.
+//! A mailbox is a bounded queue and a socket that wakes the receiver. The sender never blocks: if
+//! the queue is full, the sender gets the message back and keeps it for its next turn (I5, I6).
+//!
+//! The sender writes one byte to the socket unless a byte is already pending, so a burst of
+//! messages costs one wake-up. The receiver clears that flag *before* it empties the queue. A
+//! message that arrives in between therefore wakes it again.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -26,19 +28,24 @@ use crate::ingest::worker_io::WorkerRequest;
 use crate::pacing::{PathKey, TransferReport};
 use crate::statefile::store::SaveError;
 
-/// Hands a source's request to its worker thread, and neither blocks nor locks.
+/// Hands a source's request to its worker thread. The function must neither block nor lock, because
+/// a shard calls it.
 pub(crate) type WorkerHandle = Box<dyn Fn(WorkerRequest) + Send>;
 
-/// What the control thread or a worker sends to a shard. All but `Input` concern the driver.
+/// What the control thread or a worker sends to a shard. The driver queues an `Input` for the
+/// pipeline, and handles the other variants itself.
 pub(crate) enum ShardCommand {
     Input(Input),
-    /// [`Input::AddRouted`], with the way to the source's worker.
+    /// Like [`Input::AddRouted`], together with the handle of the source's worker thread if it has
+    /// one.
     AddRouted(Box<RoutedSpec>, Option<WorkerHandle>),
-    /// Replace or forget a cluster that no source of the shard uses.
+    /// Replace the settings of a cluster, or forget it with `None`. No source of the shard may be
+    /// using the cluster.
     Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
     /// The sources whose state is in etcd, and the time until which they may send.
     Lease(Arc<BTreeSet<SourceKey>>, Instant),
-    /// Whether etcd has what it needs of a [`ShardMessage::Save`]. If so, write the file.
+    /// The reply to [`ShardMessage::Save`]. If etcd has stored the state, the shard writes its
+    /// local file too.
     Shared(SharedSave, Result<(), SaveError>),
     /// Close every connection and end the thread.
     Stop,
@@ -74,13 +81,15 @@ pub(crate) enum ShardMessage {
     CommandAnswered { order: u64, answer: Answer },
     /// The reply to [`Input::Drain`]: every feed has saved its position or has given up trying.
     Drained,
-    /// Dropped when the mailbox is full.
+    /// The shard's status report. It is dropped if the mailbox is full, because the next one
+    /// replaces it.
     Status(Box<ShardStatus>),
-    /// For the controller of a path.
+    /// Measurements of recent transfers to or from one cluster. The control thread may reply with
+    /// [`Input::Grant`].
     Transfers(Box<(PathKey, TransferReport)>),
     /// The source has no feed, connection or save on the shard any more.
     Removed(Removed),
-    /// A shared source saves its state.
+    /// A source that runs in a group wants to save its state, which must reach etcd first.
     Save(SharedSave),
     /// The feed is gone, and its last save has ended.
     Released(FeedId),
@@ -88,7 +97,7 @@ pub(crate) enum ShardMessage {
     Ended(Result<(), String>),
 }
 
-/// A state file on its way through the control thread.
+/// The content of a state file that the control thread has to store in etcd.
 #[derive(Debug)]
 pub(crate) struct SharedSave {
     pub source: SourceKey,
@@ -148,7 +157,8 @@ impl<T> Clone for ChannelSender<T> {
 }
 
 impl<T> Inbox<T> {
-    /// Resets the waker; to be called after a wake-up and before [`Inbox::take`].
+    /// Allows the next message to wake the receiver again. Call this after each wake-up, before
+    /// [`Inbox::take`].
     pub fn clear_bell(&self) {
         self.waker.clear();
     }

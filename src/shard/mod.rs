@@ -1,10 +1,13 @@
 //! A shard: one pinned thread that owns its feeds, connections and state files.
 //!
-//! [`pipeline`] makes the decisions and is pure. [`driver`] is the only code that touches the
-//! kernel, and [`event`] defines the commands and events between the two. [`snapshot`] holds the
-//! values that a shard publishes.
-//! [`nodes`] identifies the servers of a cluster, and [`ballot`] reads an end offset from a quorum
-//! of them.
+//! [`pipeline`] makes all decisions and does no I/O. [`driver`] is the only code that touches the
+//! kernel, and [`event`] defines the inputs and outputs that pass between the two. The pipeline
+//! runs two kinds of feeds: `mirror` copies one partition between Iggy clusters, and `routed`
+//! delivers the messages of any other source.
+//!
+//! `client` speaks to one Iggy cluster over one connection, and `cluster` finds out which node
+//! leads a partition. [`mailbox`] connects the shard to the other threads, and [`snapshot`] holds
+//! the status reports that it sends there.
 
 pub(crate) mod admin_command;
 pub(crate) mod client;

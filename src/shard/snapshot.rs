@@ -1,5 +1,8 @@
-//! The values that a shard publishes for status and metrics. They are copied twice a second and
-//! sent to the admin thread, so no memory is shared.
+//! The status report of a shard: the values that status and metrics show. The shard copies them
+//! twice a second and sends the copy to the control thread, so that no memory is shared.
+//!
+//! The released types call such a report a snapshot. It has nothing to do with the snapshot of a
+//! Postgres table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

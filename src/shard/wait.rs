@@ -1,4 +1,7 @@
-//! Waiting at the server for new messages, and what else a connection reports about its server.
+//! The types for long polls, and the news that a connection to Iggy reports apart from replies.
+//!
+//! A [`Wait`] is a long poll: a server of version 0.10 holds it until a partition has new messages.
+//! An idle mirror therefore does not need to poll again and again.
 
 use std::time::Duration;
 
@@ -9,11 +12,13 @@ use crate::pacing::TcpRoundTrip;
 /// What the server of a connection can do beyond plain requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Capabilities {
-    /// It takes a [`Wait`].
+    /// The server supports long polls ([`Wait`]).
     pub can_wait: bool,
-    /// It cuts a poll's reply at the reply limit. Only a single message exceeds the limit.
+    /// The server shortens a poll's reply to fit the reply limit. The limit is exceeded only if the
+    /// first message alone is larger.
     pub limits_bytes: bool,
-    /// Polls go to each partition's primary, which may be another node than answers lookups.
+    /// The client sends each poll to the partition's primary, which may be another node than the
+    /// one that answers topic lookups.
     pub polls_primaries: bool,
 }
 
@@ -21,21 +26,21 @@ pub(crate) struct Capabilities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WaitId(pub u64);
 
-/// A request that is answered once any of the partitions has a message at or after its offset.
-/// It returns no messages, so it needs no buffer.
+/// A long poll. The server answers it as soon as one of the partitions has a message at or after
+/// the given offset. The client keeps none of the messages, so the request needs no buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wait {
     pub id: WaitId,
     pub topic: TopicName,
     /// Distinct partitions, each with its offset. The server looks at earlier ones first.
     pub targets: Vec<(u32, u64)>,
-    /// After this long it is answered without messages.
+    /// If no message arrives for this long, the server sends an empty answer.
     pub duration: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitCommand {
-    /// Ends with one [`ConnEvent::Waited`], unless it is cancelled.
+    /// Starts a long poll. It ends with one [`ConnEvent::Waited`], unless it is cancelled.
     Start(Wait),
     Cancel(WaitId),
 }
@@ -46,23 +51,26 @@ pub(crate) enum Finding {
     Messages,
     /// No message was returned. The offset is that of the last message, or 0 without any.
     CurrentOffset(u64),
-    /// It had no message at or after its offset when the wait began.
+    /// The partition had no message at or after the requested offset when the wait began.
     Idle,
     Refused(u32),
 }
 
-/// The findings by partition. Any partition may be left out, also one with messages.
+/// The result of a long poll, by partition id. The server may leave out any partition, even one
+/// that has messages.
 pub(crate) type Waited = Result<Vec<(u32, Finding)>, Failure>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConnEvent {
-    /// Precedes the connection's `ConnUp`.
+    /// What the server supports. This arrives just before the connection's `ConnUp`.
     Capable(ConnId, Capabilities),
     Waited(WaitId, Waited),
-    /// Precedes the refusal of a send or a poll whose partition's primary cannot be reached.
+    /// Why the primary of a partition cannot be reached. This arrives just before the refusal of
+    /// the send or the poll with this ticket.
     NoPrimary(Ticket, ConnFailure),
-    /// The header of a long reply has arrived.
+    /// The header of a large reply has arrived. Pacing measures the delay up to this moment.
     ReplyBegun(Ticket),
-    /// Precedes a reply on a connection that has just carried a long request.
+    /// The round-trip time that TCP measured while it sent a large request. This arrives just
+    /// before the next reply on that connection.
     RoundTrip(ConnId, TcpRoundTrip),
 }

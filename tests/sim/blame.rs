@@ -1,5 +1,5 @@
-//! Attributes failures: a breaker may open for a destination's own errors, never for those of the
-//! connection to it.
+//! Checks that a circuit breaker opens only after errors of its own destination, and never because
+//! the shared connection failed.
 
 use std::collections::{BTreeSet, HashMap};
 

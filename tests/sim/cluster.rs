@@ -1,4 +1,5 @@
-//! Iggy clusters: the loopback broker's core with its named faults, on virtual time.
+//! The simulated Iggy clusters. Each runs the built-in broker's logic, with its injectable faults,
+//! on virtual time.
 
 use std::sync::Arc;
 

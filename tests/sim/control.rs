@@ -1,5 +1,6 @@
-//! The simulated control thread: it reads the state files, provisions topics, places feeds and
-//! lends the large slot. The decisions are the product's own code, and this file connects them.
+//! The simulated control thread. It reads the state files, provisions topics, places feeds and
+//! grants the oversize permit. The decisions are the product's own code, and this file connects
+//! them.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

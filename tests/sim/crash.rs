@@ -1,4 +1,5 @@
-//! Crashes of a single node that then skips offsets, with or without a lost tail.
+//! Simulates crashes of a single-node server that skips offsets when it restarts. It may also have
+//! lost its last messages.
 
 use crate::ingest::holes::is_first_after_crash;
 use crate::loopback::Crash;

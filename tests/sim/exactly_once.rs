@@ -1,5 +1,6 @@
-//! `exactly_once` in every thirteenth seed: no topic gets a message twice, unless its source has
-//! said so. The other rules of each source show that none is skipped.
+//! Every thirteenth seed turns on `exactly_once`. No topic may then get a message twice, unless its
+//! source has logged that it might. The checks of each kind of source show that no message is
+//! skipped.
 
 use std::collections::BTreeSet;
 

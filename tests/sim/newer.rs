@@ -1,4 +1,5 @@
-//! What only a cluster of release 0.10 does: replies that come later, and its own faults.
+//! The behaviour that only a simulated cluster of server 0.10 has: long polls that are answered
+//! later, and the faults of that version.
 
 use crate::loopback::ServerVersion;
 use crate::status::Status;

@@ -1,6 +1,7 @@
 //! Consumer groups that commit upstream during faults, and the daemon's sync of their offsets.
 //!
-//! Only the seeds of this file's test have groups, so all others keep their stories.
+//! Only the seeds of this file's test have consumer groups, so that the events of all other seeds
+//! are unaffected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

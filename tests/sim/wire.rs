@@ -1,4 +1,5 @@
-//! The daemon's connections to Iggy clusters: the product's [`Client`] over the brokers' cores.
+//! The simulated daemon's connections to Iggy. They run the product's own [`Client`], and pass its
+//! frames to the built-in broker through the agenda instead of sockets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The validation pass that turns a poll reply into a run. It notes what merging will need, so that
-//! no payload is read a second time.
+//! Validates a poll reply and turns it into a [`Run`]. The same pass builds an index with
+//! everything that merging will need, so that no payload is read a second time.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -10,68 +10,76 @@ use crate::iggy_wire::checksum::Lanes;
 use crate::iggy_wire::command::Polled;
 use crate::iggy_wire::record::{RecordError, Verify};
 
-/// A longer reply is scanned as it arrives, in pieces of this size, which fit a core's cache.
+/// A reply above this size is validated while it arrives, in pieces of this size, which fit a
+/// core's cache.
 pub(crate) const PIECE: usize = 256 * 1024;
 
-/// A record of a run. A reply's length has 32 bits.
+/// The index entry of one record. Lengths have 32 bits, like that of a reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Note {
     pub origin_timestamp: u64,
     pub count: u32,
-    /// No message has a larger timestamp delta.
+    /// An upper bound for the timestamp deltas of the record's messages.
     pub longest: u32,
-    /// Bytes of its frames.
+    /// The length of the record's frames, in bytes.
     pub len: u32,
-    /// Where its frames' lanes begin in [`Notes::lanes`].
+    /// The index in [`Notes::lanes`] at which the saved checksum state of the record's frames
+    /// begins.
     pub lanes_at: u32,
 }
 
-/// The values needed to send a whole record in place.
+/// What is precomputed for a large record, so that it can be sent whole without another pass over
+/// its frames.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seal {
     pub first_offset: u64,
     /// The batch checksum of the outgoing header.
     pub checksum: u64,
-    /// Length of its last frame.
+    /// The length of the record's last frame, in bytes.
     pub last: usize,
 }
 
-/// What a run knows about its records without reading them.
+/// The index of a run: what it knows about its records without reading them again.
 #[derive(Debug, Default)]
 pub(super) struct Notes {
     /// The records after the first.
     pub later: Vec<Note>,
-    /// Those of records above [`SMALL_RECORD`], in order. Smaller ones are usually merged.
+    /// The precomputed checksums of the records above [`SMALL_RECORD`], in offset order. Smaller
+    /// records are usually merged, which needs a new checksum anyway.
     pub seals: Vec<Seal>,
-    /// Empty if the checksums were not verified.
+    /// The intermediate checksum state of the frames, with which renumbering updates a checksum
+    /// without reading the payload. It is empty if the checksums were not verified.
     pub lanes: Vec<Lanes>,
 }
 
 impl Notes {
-    /// Their memory, in bytes.
+    /// The memory that the index takes, in bytes.
     pub fn size(&self) -> usize {
         size_of_val(&*self.later) + size_of_val(&*self.seals) + size_of_val(&*self.lanes)
     }
 }
 
-/// A pass over the records of a reply. It validates all, and notes those up to the first hole.
+/// A pass over the records of a reply. It validates all of them, and indexes those before the first
+/// gap in the offsets.
 #[derive(Debug)]
 pub(crate) struct Scan {
     checker: Checker,
     notes: Notes,
-    /// Where the lanes of the next record begin.
+    /// The index in [`Notes::lanes`] at which the entries of the next record will begin.
     lanes_at: usize,
     first: Option<Front>,
     last: Option<Tail>,
     before: Option<Tail>,
-    /// The offset and the byte at which the last record before a hole ends.
+    /// The offset after the last indexed record. `end` is the position in the reply at which that
+    /// record ends.
     next_offset: u64,
     end: usize,
-    /// The messages in all records.
+    /// The number of messages in all records, indexed or not.
     messages: u64,
 }
 
-/// A scan that was made while its reply arrived. It counts only for the buffer that it holds.
+/// A scan that the driver made while the reply arrived. It is valid only for the buffer in
+/// `records`.
 #[derive(Debug)]
 pub(crate) struct Scanned {
     pub records: Bytes,
@@ -79,7 +87,7 @@ pub(crate) struct Scanned {
 }
 
 impl Scan {
-    /// A pass over records of `len` bytes.
+    /// Starts a pass over `len` bytes of records.
     pub fn new(len: usize, verify: Verify) -> Scan {
         let (notes, first, last, before) = Default::default();
         let checker = Checker::new(len, verify);
@@ -87,8 +95,8 @@ impl Scan {
         Scan { checker, notes, lanes_at, first, last, before, next_offset, end, messages }
     }
 
-    /// Continues in the records that have `arrived`, given from their first byte. After an error
-    /// the scan is of no use.
+    /// Validates the records that have become complete. `arrived` is everything so far, from the
+    /// first byte of the first record. After an error, the scan must be discarded.
     pub fn advance(&mut self, arrived: &[u8]) -> Result<(), RecordError> {
         while let Some(record) = self.checker.next(arrived, |it| self.notes.lanes.push(it))? {
             let is_next = record.frames.start == self.end + BATCH_HEADER_LEN
@@ -114,7 +122,8 @@ impl Scan {
             Some(_) => self.notes.later.push(note),
         }
         let frame = len - record.last;
-        // A record without its first messages is renumbered, so the checksum would not apply.
+        // A record without its first messages will be renumbered, so a precomputed checksum would
+        // be wrong.
         if len > SMALL_RECORD && record.first_delta == 0 {
             let checksum = self.checker.sum.finish(&record.header.onward(), None);
             self.notes.seals.push(Seal { first_offset, checksum, last: frame });
@@ -126,8 +135,8 @@ impl Scan {
 }
 
 impl Polled {
-    /// Validates and takes the records up to the first hole, leaving the reply's other fields.
-    /// Returns `None` if there are no records.
+    /// Validates the reply's records and moves them into a [`Run`], up to the first gap in their
+    /// offsets. The reply's other fields stay. Returns `None` if there are no records.
     pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
         self.take_scanned(verify, None)
     }
@@ -151,7 +160,8 @@ impl Polled {
             return Err(RecordError { offset, why });
         }
         let (Some(front), Some(last)) = (first, last) else { return Ok(None) };
-        // The driver hands over its buffer. It is copied only if it is still shared.
+        // Normally nothing else refers to the reply's buffer, so it becomes writable without a
+        // copy.
         let mut bytes =
             records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
         bytes.truncate(end);

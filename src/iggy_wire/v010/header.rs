@@ -9,7 +9,8 @@
 
 use crate::iggy_wire::layout::{get, put};
 
-/// The partition that a send or a poll means. Zero in every other request.
+/// Identifies the incarnation of the partition that a send or a poll is meant for, so that it
+/// cannot reach a recreated topic. It is zero in every other request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Context {
     pub incarnation: u64,
@@ -30,7 +31,8 @@ impl Context {
 }
 
 impl Mark {
-    /// A refusal in the header's status is never committed.
+    /// Reads the mark from a reply's header, if it has one. A reply with an error in its status is
+    /// never committed.
     pub fn of(header: &[u8; 256]) -> Option<Mark> {
         let is_marked = get::<220, 1, 256>(header) == [1] && get::<216, 4, 256>(header) == [0; 4];
         is_marked.then(|| Mark { incarnation: u64::from_le_bytes(get::<224, 8, 256>(header)) })

@@ -22,11 +22,13 @@ use super::frame::{HEADER_LEN, OP_NON_REPLICATED, OP_REGISTER, ReplyHeader};
 /// Room for any login or bind, so that no copy of a secret is left behind by a growing buffer.
 const HANDSHAKE_ROOM: usize = 1024;
 
-/// What the header of a request says besides the request itself. A retry repeats all of it.
+/// The fields of a request's header that do not depend on its body. A retry repeats all of them, so
+/// that the server recognizes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamps {
     pub envelope: Envelope,
-    /// Random and not 0 for a login, a logout and a metadata change, else 0.
+    /// A random value other than 0 in a login, a logout or a change of metadata. It is 0 in every
+    /// other request.
     pub stamp: u128,
     pub context: Context,
 }
@@ -59,7 +61,8 @@ impl Stamps {
     }
 }
 
-/// The frame of `request`. `limits` apply to a poll. A send must name its partition.
+/// Encodes `request` for server 0.10. `limits` apply only to a poll. A send must name its
+/// partition.
 pub(crate) fn encode(
     request: &Request,
     stamps: Stamps,
@@ -73,7 +76,7 @@ pub(crate) fn encode(
     seal(draft, stamps)
 }
 
-/// The frame that logs in; it is wiped when it is dropped.
+/// Encodes a login. Its buffer is overwritten with zeros when it is dropped.
 pub(crate) fn encode_login(
     credentials: &Credentials,
     secret: &BindSecret,
@@ -88,7 +91,8 @@ pub(crate) fn encode_login(
     seal(Draft::new(OP_REGISTER, 0, head), stamps).map(Outgoing::wiped)
 }
 
-/// The frame that adds a connection to a session; it is wiped when it is dropped.
+/// Encodes a bind, which adds a socket to an existing session. Its buffer is overwritten with zeros
+/// when it is dropped.
 pub(crate) fn encode_bind(
     secret: &BindSecret,
     watermark: u64,
@@ -115,7 +119,8 @@ pub(crate) fn encode_route(
     seal_read(request::ROUTE_CODE, head, envelope.into())
 }
 
-/// The frame of a fetch, answered by [`reply::sections`]. The incarnations are in its targets.
+/// Encodes a fetch, whose reply [`reply::sections`] decodes. Each target names the incarnation of
+/// its partition, so the header names none.
 pub(crate) fn encode_fetch(fetch: &Fetch, stamps: Stamps) -> Result<Outgoing, WireError> {
     let mut head = head(0);
     request::put_fetch(&mut head, POLL_CONSUMER_ID, fetch)?;
@@ -158,7 +163,7 @@ pub(crate) fn decode(
     }))
 }
 
-/// The payload of the reply to [`Request::ClusterMetadata`].
+/// Decodes the list of nodes in the reply to [`Request::ClusterMetadata`].
 pub(crate) fn roster(payload: &[u8]) -> Result<Vec<Replica>, WireError> {
     let replicas = reply::roster(payload)?;
     decode::check_node_count(replicas.len())?;

@@ -31,20 +31,21 @@ const READ_ONLY: u8 = 8;
 pub(crate) struct Route {
     /// The metadata revision that created the partition.
     pub incarnation: u64,
-    /// A node that has not applied the metadata this far cannot judge the incarnation.
+    /// A position in the metadata log. A node that has not applied the log up to here cannot tell
+    /// whether the incarnation is current.
     pub metadata_op: u64,
-    /// Rises with each change of the primary.
+    /// A number that grows with each change of the primary, like a leader epoch in Kafka.
     pub view: u32,
     /// How many partitions the topic has.
     pub partitions: u32,
-    /// A [`Replica::id`].
+    /// The [`Replica::id`] of the partition's primary.
     pub primary: u8,
 }
 
 /// A node of the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Replica {
-    /// Not its position in the roster.
+    /// The number by which routes refer to the node. It is not the node's position in the list.
     pub id: u8,
     pub node: Node,
 }
@@ -53,14 +54,14 @@ pub(crate) struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "some fields are only compared with the vectors of the SDK")]
 pub(crate) struct Section {
-    /// 0, or an error code and no records.
+    /// 0 for success. Otherwise it is an error code, and there are no records.
     pub status: u32,
     pub incarnation: u64,
     pub next_offset: u64,
     pub polled: Polled,
 }
 
-/// The session and the server's version.
+/// Decodes the reply to a bind: the session id and the server's version.
 pub(crate) fn bound(body: &[u8]) -> Result<(u64, String), WireError> {
     let mut rest = Reader::new(body);
     rest.u32("bound user")?;
@@ -96,8 +97,8 @@ pub(crate) fn roster(body: &[u8]) -> Result<Vec<Replica>, WireError> {
     })
 }
 
-/// The incarnation that was read, and the records. Incarnation 0 means that the server failed to
-/// build the reply, and not that the partition is empty.
+/// Decodes the reply to a poll: the incarnation of the partition that was read, and the records.
+/// Incarnation 0 means that the server failed to build the reply, not that the partition is empty.
 pub(crate) fn polled(body: &Bytes) -> Result<(u64, Polled), WireError> {
     let mut rest = Reader::new(body);
     let partition = rest.u32("poll reply partition")?;
@@ -132,7 +133,8 @@ pub(crate) fn section_table(body: &[u8]) -> Result<(Vec<TableEntry>, &[u8]), Wir
     Ok((table, rest.rest()))
 }
 
-/// A target of the fetch may have no section.
+/// Decodes the reply to a fetch. The server may leave out any of the partitions that were asked
+/// for.
 pub(crate) fn sections(body: &Bytes) -> Result<Vec<Section>, WireError> {
     let (table, records) = section_table(body)?;
     let mut rest = Reader::new(records);
@@ -244,7 +246,8 @@ fn incarnation(rest: &mut Reader<'_>) -> Result<u64, WireError> {
     Ok(incarnation)
 }
 
-/// A count and as many items. The count allocates nothing, so a wrong one only ends the body early.
+/// Reads a count, and then that many items. Nothing is allocated from the count, so a wrong one
+/// only causes an error at the end of the body.
 fn counted<'a, T>(
     rest: &mut Reader<'a>,
     what: &'static str,

@@ -20,7 +20,8 @@ use bytes::{BufMut, BytesMut};
 use crate::iggy_wire::error::WireError;
 use crate::iggy_wire::layout::{put_consumer, put_name, put_short};
 
-/// 0.12.2. Servers compare the patch too.
+/// Protocol version 0.12.2, packed into one number. A server requires the patch version to match
+/// too.
 pub(crate) const PROTOCOL: u32 = 0x3002;
 
 pub(crate) const BIND_CODE: u32 = 15;
@@ -47,7 +48,8 @@ pub(crate) struct PollLimits {
     pub wait: Duration,
     /// How long the server may take in all.
     pub timeout: Duration,
-    /// The reply's body for a poll, its records for a fetch. A larger first message comes anyway.
+    /// The size limit of the reply's body for a poll, and of its records for a fetch. The server
+    /// sends the first message even if it is larger.
     pub max_bytes: u32,
 }
 

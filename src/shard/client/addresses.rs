@@ -1,9 +1,11 @@
-//! The address at which each replica of a 0.10 cluster is reached.
+//! Finds the address at which each node of a 0.10 cluster can be reached. The cluster knows its
+//! nodes as *replicas*, by number.
 //!
-//! A node's advertised address may be unreachable, as behind NAT, and a server does not say which
-//! replica it is. Each replica therefore has a list of candidates, which rotates when the first
-//! cannot be reached or denies being the primary. Trying is safe: only a node of this cluster can
-//! bind the session, and only the primary serves a partition.
+//! The address that a node advertises may be unreachable, as behind NAT, and the server at a
+//! configured address does not say which replica it is. Each replica therefore has a list of
+//! candidate addresses. The next candidate is tried when one cannot be reached or denies being the
+//! primary. A wrong guess is harmless, because only a node of this cluster accepts the session, and
+//! only the primary serves a partition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,12 +25,13 @@ pub(super) struct Addresses {
     /// The advertised address of each replica, if it can be dialled from here.
     advertised: BTreeMap<u8, Option<Arc<str>>>,
     candidates: BTreeMap<u8, VecDeque<Arc<str>>>,
-    /// Addresses whose dial has failed, when the next may begin, and the error.
+    /// For each address that could not be connected to: when to try it again, and the error.
     down: BTreeMap<Arc<str>, (Millis, ConnFailure)>,
 }
 
 impl Addresses {
-    /// Takes the roster that the server at `home` returned.
+    /// Records the list of nodes that the server at `home` returned. If the list has changed, all
+    /// candidates are chosen anew.
     pub fn handle_roster(&mut self, roster: &[Replica], home: &Place) {
         let advertised = roster.iter().map(|it| (it.id, address_of(&it.node, home))).collect();
         if advertised != self.advertised {
@@ -56,7 +59,8 @@ impl Addresses {
         list.front().cloned()
     }
 
-    /// The node at `address` is not `replica`, or does not know yet that it is the primary.
+    /// Moves on to the next candidate, because the node at `address` has denied being the primary.
+    /// Either it is not `replica`, or it has not yet learned of its role.
     pub fn handle_denial(&mut self, replica: u8, address: &Arc<str>) {
         let list = self.candidates.get_mut(&replica);
         if let Some(list) = list.filter(|list| list.front() == Some(address)) {
@@ -68,8 +72,8 @@ impl Addresses {
         self.down.insert(address, (now + REDIAL_AFTER, error));
     }
 
-    /// A candidate for `replica` that has failed and is not connected, the advertised one if it is
-    /// such, with its error.
+    /// Returns an address of `replica` that could not be connected to, with its error. The
+    /// advertised address is preferred.
     pub fn failure(
         &self,
         replica: u8,
@@ -82,8 +86,11 @@ impl Addresses {
     }
 }
 
-/// Where the operator has listed every node, the advertised address is the last resort, unless it
-/// is listed too. With a roster of one, the node is the one that is connected.
+/// Orders the addresses to try for `replica`.
+///
+/// Its advertised address normally comes first. If the operator has configured as many addresses as
+/// there are nodes, and the advertised one is not among them, it comes last. A cluster of one node
+/// is reached at the address that is already connected.
 fn candidates(
     advertised: &BTreeMap<u8, Option<Arc<str>>>,
     replica: u8,

@@ -1,4 +1,5 @@
-//! One request to a 0.10 cluster over all its attempts, and what each answer means for it.
+//! One request to a 0.10 cluster, over all its attempts. The server's error code decides whether it
+//! is retried:
 //!
 //! | answer | next |
 //! |---|---|
@@ -10,8 +11,9 @@
 //! | 85 | reported as 57 |
 //! | 30, 40, 14001 | reported as 40 |
 //!
-//! Attempts end with the request's timeout. Only a committed result settles an unknown outcome.
-//! After any other end, the caller sees 57.
+//! Retries stop at the request's timeout. Once an attempt of a write has an unknown outcome, only a
+//! reply that the server marks as committed resolves it. If the call ends in any other way, the
+//! caller sees code 57.
 
 use std::time::Duration;
 
@@ -32,7 +34,7 @@ use crate::time::Millis;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a call ends.
+/// The result that a call reports to its caller.
 pub(super) type Ending = Result<management::Answer, Failure>;
 
 pub(super) enum Next {
@@ -44,21 +46,24 @@ pub(super) struct Call {
     request: Asked,
     reply_limit: u32,
     timeout: Duration,
-    /// Of a call to a primary. A balanced send has partition 0 until its partition is chosen.
+    /// The partition, if the call must go to its primary. A balanced send names partition 0 until
+    /// its real partition is chosen.
     pub partition: Option<Partition>,
-    /// Where the latest attempt went.
+    /// The node to which the latest attempt went.
     pub primary: Option<Primary>,
-    /// No attempt begins before the first time or after the second.
+    /// The next attempt begins no earlier than `retry_at`, and none begins after `give_up_at`.
     pub retry_at: Millis,
     pub give_up_at: Millis,
-    /// The latest refusal was for lack of room at the server.
+    /// The latest attempt was refused because the node was serving too many polls.
     pub lacks_room: bool,
     retries: u32,
-    /// Those of the latest attempt. Every attempt has the context of the first.
+    /// The header fields of the latest attempt. All attempts name the same incarnation of the
+    /// partition as the first, so that a retry cannot reach a recreated topic.
     stamps: Option<Stamps>,
-    /// The latest frame of a write.
+    /// For a write, the bytes of the latest attempt, which are sent again unchanged if its outcome
+    /// is unknown.
     frame: Option<Outgoing>,
-    /// An attempt may have been executed.
+    /// An earlier attempt may have been executed, and no reply has settled that.
     is_unknown: bool,
 }
 
@@ -97,12 +102,12 @@ impl Call {
         }
     }
 
-    /// Whether it is a send or stores an offset.
+    /// Whether the call sends messages or stores a consumer offset.
     pub fn writes_partition(&self) -> bool {
         self.partition.is_some() && !self.is_read()
     }
 
-    /// Where the latest attempt of a poll went.
+    /// If the call is a poll, the socket on which its latest attempt went.
     pub fn polled_socket(&self) -> Option<SocketId> {
         let is_poll =
             matches!(self.request, Asked::Plain(Request::Poll { .. }) | Asked::FirstSince { .. });
@@ -125,7 +130,7 @@ impl Call {
         self.request.is_read()
     }
 
-    /// Gives a balanced send its partition.
+    /// Sets the partition of a send that may go to any partition.
     pub fn choose(&mut self, id: u32) {
         if let (Asked::Plain(Request::Send { to, .. }), Some(partition)) =
             (&mut self.request, &mut self.partition)
@@ -134,7 +139,8 @@ impl Call {
         }
     }
 
-    /// The next attempt: its number, its frame and its flight.
+    /// Prepares the next attempt. Returns its request number, its bytes, and the record for the
+    /// socket to keep.
     pub fn attempt(
         &mut self,
         ticket: Ticket,
@@ -157,7 +163,8 @@ impl Call {
             stamp: if self.is_metadata_change() { login.stamp() } else { 0 },
             context: self.stamps.map_or(routed, |earlier| earlier.context),
         };
-        // The reply's index (`run::scan::Notes`) adds up to a twelfth, and shares the reservation.
+        // The feed builds an index of the reply (`run::scan`) that takes up to a twelfth of its
+        // size. Both must fit the reserved memory, so ask for that much less.
         let room = self.reply_limit.saturating_sub(HEADER_LEN as u32);
         let max_bytes = room - room / 13;
         let limits = PollLimits { wait: Duration::ZERO, timeout: self.timeout, max_bytes };
@@ -180,7 +187,7 @@ impl Call {
         Ok(result)
     }
 
-    /// What follows a refusal of the call, or of the query for its route.
+    /// Decides whether to retry after the server has refused the call, or the query for its route.
     pub fn handle_refusal(&mut self, now: Millis, error: ServerError) -> Next {
         let report = |code| Next::Report(Err(Failure::Refused(code)));
         let is_moved = error.code == ServerError::NOT_PRIMARY && self.partition.is_some();
@@ -204,12 +211,14 @@ impl Call {
         Next::Retry
     }
 
+    /// Delays the next attempt, twice as long as the previous one.
     pub fn pause(&mut self, now: Millis) {
         let pause = (FIRST_PAUSE * (1 << self.retries.min(8))).min(LONGEST_PAUSE);
         (self.retry_at, self.retries) = (now + pause, self.retries + 1);
     }
 
-    /// What the caller is told when the call ends with `result`.
+    /// The result for the caller. If an attempt may have been executed, a success or a refusal of a
+    /// later attempt becomes "outcome unknown".
     pub fn into_result(self, result: Ending) -> Ending {
         match result {
             Ok(_) | Err(Failure::Refused(_)) if self.is_unknown => {

@@ -1,11 +1,13 @@
-//! The requests to a 0.10 cluster that have not ended: each goes to its node when it can.
+//! Routes requests to the nodes of a 0.10 cluster, and holds each until it has ended.
 //!
-//! Sends, polls and consumer offsets go to the primary of their partition, and everything else to
-//! the home node. A server keeps one reply per session and partition, so a partition has one write
-//! at a time, from its first attempt to its last.
+//! Sends, polls and consumer offsets go to the primary of their partition. Everything else goes to
+//! the node at which the client logged in. To recognize a retry, the server remembers one reply for
+//! each session and partition. A partition therefore has only one write at a time, from its first
+//! attempt to its last.
 //!
-//! Polls and waits share a quota at each node. A poll that finds it full takes the place of the
-//! next poll that ends there. If no other request is in flight, a wait gives way.
+//! Each node limits how many polls and long polls it serves at once. A poll that was refused for
+//! that reason is retried as soon as another poll ends at that node. If only long polls are in
+//! flight there, one of them is cancelled to make room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,21 +26,22 @@ use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 
 const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED };
-/// The eviction that a refusal for an ended session amounts to.
+/// The eviction reason "no session". A request that is refused as unauthenticated is reported with
+/// it.
 const NO_SESSION: u8 = 1;
 
-/// An error ends the client.
+/// The result of handling an event. An error ends the client.
 type Outcome = Result<(), ConnFailure>;
 
 pub(super) struct Calls {
     routes: Routes,
     calls: BTreeMap<Ticket, Call>,
-    /// The calls that are not in flight, in the order of asking.
+    /// The calls that wait for their first attempt or for a retry, oldest first.
     waiting: Vec<Ticket>,
-    /// The write that each partition is busy with.
+    /// For each partition, the one write that is in progress.
     writers: BTreeMap<Partition, Ticket>,
     waits: Waits,
-    /// When a waiting call is due.
+    /// The earliest time at which a waiting call is to be retried or given up.
     wake_at: Option<Millis>,
 }
 
@@ -60,7 +63,7 @@ impl Calls {
         self.wake_at
     }
 
-    /// The client ends, and with it all calls and waits.
+    /// Fails all calls and long polls as lost, because the client ends.
     pub fn abandon(self, pool: &mut Pool) {
         pool.lost.extend(self.calls.into_keys());
         self.waits.abandon(pool);
@@ -79,7 +82,7 @@ impl Calls {
         }
     }
 
-    /// [`Calls::dispatch`] follows this, as it follows every other change.
+    /// Queues a call. The next [`Calls::dispatch`] sends it if its node is known.
     pub fn push(&mut self, ticket: Ticket, call: Call) {
         self.calls.insert(ticket, call);
         self.waiting.push(ticket);
@@ -106,7 +109,8 @@ impl Calls {
         outcome
     }
 
-    /// Returns whether the call still waits.
+    /// Sends the call if it can be sent now, or fails it if its time is up. Returns whether it has
+    /// to go on waiting.
     fn try_send(
         &mut self,
         now: Millis,
@@ -212,7 +216,8 @@ impl Calls {
         Ok(payload.err())
     }
 
-    /// A call has ended without a usable reply, or a query has failed in any way.
+    /// Handles a timeout or a malformed reply of a call, or any failure of a request that the
+    /// client made for itself.
     pub fn handle_failure(&mut self, now: Millis, owner: Owner, failure: Failure, pool: &mut Pool) {
         match owner {
             Owner::Call(ticket) => self.finish(ticket, Err(failure), pool),
@@ -221,7 +226,8 @@ impl Calls {
                     Failure::Refused(code) => ServerError { code },
                     _ => NOT_ACCEPTED,
                 };
-                // Whatever is uncertain about a query, it has not sent the calls.
+                // Only the query for the route has failed. The calls that wait for it were never
+                // sent, so they are reported as not accepted, never as of unknown outcome.
                 let is_passing = error.is_passing() && !error.is_unauthenticated();
                 self.routes.handle_route(now, &partition, None);
                 if error.needs_lookup() {
@@ -268,7 +274,8 @@ impl Calls {
         }
     }
 
-    /// A poll has ended on this socket, so the poll that was refused there first is due.
+    /// A poll has ended on this socket, so the node has room for another. Lets the oldest poll that
+    /// it refused for lack of room retry at once.
     fn hand_over_room(&mut self, now: Millis, socket: SocketId) {
         for ticket in &self.waiting {
             if let Some(call) = self.calls.get_mut(ticket)
@@ -281,7 +288,8 @@ impl Calls {
         }
     }
 
-    /// Applies the answer about a route to the calls that wait for it.
+    /// Treats every call that waits for this partition's route as if the server had refused it with
+    /// `error`.
     fn refuse_waiting(
         &mut self,
         now: Millis,

@@ -1,4 +1,4 @@
-//! The order in which addresses are tried until one accepts a handshake.
+//! Tries the addresses of a cluster in order, until one accepts the login.
 //!
 //! Every failure leads on to the next address. The reported error is the first permanent refusal
 //! (wrong password, untested version), or else the last error.
@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use crate::shard::event::ConnFailure;
 
-/// How often a handshake is repeated at one address: after a refused bind, in another dialect, and
-/// with a new client id.
+/// The most times that the handshake is repeated at one address. There are three reasons to repeat
+/// it: the old session is gone, the server speaks the other dialect, or the client id is used up.
 const MOST_REPEATS: u32 = 3;
 
 /// How far the latest handshake has come.
@@ -17,16 +17,17 @@ const MOST_REPEATS: u32 = 3;
 pub(super) enum Handshake {
     #[default]
     None,
-    /// With the request's number, which is 0 for a login.
+    /// The request with this number awaits its reply. A login has number 0.
     Sent(u64),
-    /// With the server's version.
+    /// The server, which has this version, has accepted the handshake.
     Accepted(String),
-    /// Another one may succeed at the same address.
+    /// The handshake failed, but another one may succeed at the same address.
     Repeat,
 }
 
 pub(super) struct Dial {
-    /// The dial may create a session. Otherwise it adds a socket to the one that exists.
+    /// Whether the attempt may log in and so create a session. If not, it only adds a socket to the
+    /// existing session.
     pub may_log_in: bool,
     /// The address that is being tried.
     pub address: Arc<str>,
@@ -41,7 +42,8 @@ impl Dial {
         Dial { may_log_in, address, handshake: Handshake::None, untried, repeats: 0, error: None }
     }
 
-    /// Chooses the address for the next socket, or returns the error of the whole dial.
+    /// Chooses the address for the next try after a failure. If none is left, returns the error to
+    /// report.
     pub fn handle_failure(&mut self, error: ConnFailure) -> Result<(), ConnFailure> {
         let handshake = std::mem::take(&mut self.handshake);
         if matches!(handshake, Handshake::Repeat) && self.repeats < MOST_REPEATS {

@@ -1,10 +1,11 @@
-//! A client's identity, its request numbers, and the handshake that finds the dialect.
+//! Logs in, finds out which dialect the server speaks, and numbers the requests.
 //!
-//! A session of 0.9 is its socket. A session of 0.10 outlives sockets: the client chooses an id and
-//! a secret, logs in once, and binds every further socket with them.
+//! On server 0.9, a session ends with its socket. On 0.10 it outlives its sockets: the client
+//! chooses an id and a secret and logs in once. It then *binds* each further socket to the session
+//! by presenting both.
 //!
-//! Reads are numbered with the top bit set, and writes without. Both count up from a random start,
-//! so that a reply meant for another client is recognised as a stray.
+//! The numbers of reads have the top bit set, and those of writes do not. Both count up from a
+//! random start, so that a reply meant for another client matches no request.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,15 +24,18 @@ use crate::iggy_wire::{ServerError, WireError};
 use crate::shard::event::ConnFailure;
 
 const READ_BIT: u64 = 1 << 63;
-/// The eviction of a login whose protocol the server does not speak.
+/// The reason code with which a server rejects a login in a protocol version that it does not
+/// speak.
 const OTHER_PROTOCOL: u8 = 14;
-/// The evictions that say that a client id has no session and cannot get one.
+/// The reason codes which mean that a client id has no session and cannot get one, so that a new id
+/// is needed.
 const ID_IS_SPENT: [u8; 3] = [1, 7, 12];
 
 /// Fills a buffer with random bytes that nobody can predict.
 pub(crate) type Entropy = Box<dyn FnMut(&mut [u8])>;
 
-/// What the clients of one cluster on one thread leave to their successors. Cheap to clone.
+/// What the connections to one cluster on one thread remember across reconnects. Clones share the
+/// same state.
 #[derive(Clone, Default)]
 pub(crate) struct Memory(Rc<RefCell<Remembered>>);
 
@@ -39,7 +43,8 @@ pub(crate) struct Memory(Rc<RefCell<Remembered>>);
 struct Remembered {
     /// The dialect to try first.
     dialect: Dialect,
-    /// Sessions that were not logged out. Each client takes one and leaves at most one.
+    /// Sessions that were not logged out. A new client takes one over, and an ending client adds at
+    /// most one.
     sessions: Vec<Identity>,
 }
 
@@ -47,13 +52,15 @@ struct Remembered {
 struct Identity {
     client: u128,
     secret: Zeroizing<BindSecret>,
-    /// That of the login, which is repeated if its reply is lost.
+    /// The random stamp of the login request. A repeated login has the same stamp, so that the
+    /// server recognizes it.
     stamp: u128,
-    /// 0 until a login has been answered.
+    /// The session id from the server, or 0 until a login has been answered.
     session: u64,
     /// A login was written, so the server may have a session.
     is_sent: bool,
-    /// The newest metadata operation that this client has seen committed.
+    /// The newest metadata operation that this client has seen committed. A node accepts a bind
+    /// only when it has caught up to there.
     watermark: u64,
     next_write: u64,
     next_read: u64,
@@ -61,7 +68,7 @@ struct Identity {
 
 /// What the answer to a handshake means.
 pub(super) enum Verdict {
-    /// With the server's version.
+    /// The server, which has this version, has accepted the handshake.
     Accepted(String),
     /// Another handshake may succeed at the same server.
     Repeat,
@@ -81,7 +88,8 @@ impl Memory {
         self.0.borrow().dialect == Dialect::V010
     }
 
-    /// How many sessions wait for a client. One that is closed at once logs its session out.
+    /// The number of sessions that lost connections have left on the server. To log one out, create
+    /// a client and close it at once.
     pub fn sessions(&self) -> usize {
         self.0.borrow().sessions.len()
     }
@@ -128,19 +136,22 @@ impl Login {
         self.dialect == Dialect::V010 && self.identity.session != 0
     }
 
-    /// Numbers a request.
+    /// Returns the header fields for the next request: the client id, the session and a new request
+    /// number.
     pub fn next(&mut self, is_read: bool) -> Envelope {
         let Identity { client, session, next_read, next_write, .. } = &mut self.identity;
         let next = if is_read { next_read } else { next_write };
         Envelope { client: *client, session: *session, number: std::mem::replace(next, *next + 1) }
     }
 
-    /// For a logout or a metadata change of 0.10.
+    /// Returns a new random stamp, which server 0.10 requires in a logout and in a change of
+    /// metadata.
     pub fn stamp(&mut self) -> u128 {
         u128::from_le_bytes(random(&mut self.entropy)) | 1
     }
 
-    /// The first frame on a socket: a login, whose number is 0, or a bind.
+    /// Returns the request number and the bytes of the first request on a socket: a login, whose
+    /// number is 0, or a bind.
     pub fn handshake(
         &mut self,
         credentials: &config::Credentials,
@@ -168,15 +179,16 @@ impl Login {
         Ok((0, login))
     }
 
-    /// A handshake got no answer. A cluster that was replaced never answers a bind, because it
-    /// waits for the watermark, and neither does a server of 0.9.
+    /// Forgets the session after a handshake went unanswered, so that the next one is a login. A
+    /// bind would never be answered if the cluster was replaced, because the new one waits to reach
+    /// our watermark, or if it now runs server 0.9.
     pub fn handle_silence(&mut self) {
         if self.identity.session != 0 {
             self.renew();
         }
     }
 
-    /// Takes the reply to a login or a metadata change.
+    /// Advances the watermark by the reply to a login or to a change of metadata.
     pub fn observe(&mut self, reply: &ReplyHeader) {
         self.identity.watermark = self.identity.watermark.max(reply.commit);
     }
@@ -234,7 +246,8 @@ impl Login {
         Ok(Verdict::Refused(ConnFailure::Dial { address: address.to_owned(), why }))
     }
 
-    /// The server has answered a handshake with an eviction.
+    /// Handles a handshake that the server has rejected with an eviction, which is its message for
+    /// ending a session.
     pub fn handle_eviction(&mut self, eviction: &EvictionHeader, address: &str) -> Verdict {
         let EvictionHeader { reason, oldest_protocol, newest_protocol, .. } = *eviction;
         let is_spent = self.dialect == Dialect::V010 && ID_IS_SPENT.contains(&reason);
@@ -263,7 +276,7 @@ impl Login {
         self.identity = Identity::new(&mut self.entropy);
     }
 
-    /// The client has ended. A session that is left goes to the next client, which binds it.
+    /// Passes a session that was not logged out on to the next client, because this one has ended.
     pub fn leave(&mut self) {
         let mut remembered = self.memory.0.borrow_mut();
         if self.may_have_session() && remembered.dialect == self.dialect {

@@ -1,18 +1,24 @@
-//! The client behind a connection slot: a state machine that hides the dialect of an Iggy cluster.
+//! The Iggy client: a state machine for one connection, which hides whether the cluster runs server
+//! 0.9 or 0.10. The protocol of each version is called a *dialect*.
 //!
 //! ```text
 //! Dialling ─▶ Up ─┬─ closed, on 0.10 ─▶ LoggingOut ─┬─▶ Closing ─▶ Ended
 //!                 └─ any other end ─────────────────┘
 //! ```
 //!
-//! A host performs its [`Output`]s and reports what the sockets do. The hosts are the driver, the
-//! in-process transport and the simulator. On 0.9 the client is one socket. On 0.10 it is one
-//! session with a socket to each node that it needs, and [`calls`] routes and repeats requests.
+//! The client does no I/O. Its *host* performs its [`Output`]s and reports what the sockets do. The
+//! hosts are the driver, the in-process transport and the simulator.
 //!
-//! The loss of any socket ends the client, in both dialects: a server that has restarted may have
-//! lost messages, so feeds must resume before they go on. Every end looks the same. The sockets are
-//! reset and closed, every outstanding request fails as [`Failure::Lost`], and [`Input::ConnDown`]
-//! comes last. A session that could not be logged out waits in [`Memory`] for the next client.
+//! On 0.9 the client has one socket. On 0.10 it has one session with a socket to each node that it
+//! needs, and [`calls`] routes and retries the requests. The node at which the session logged in is
+//! its *home*.
+//!
+//! The loss of any socket ends the client, in both dialects. A server that has restarted may have
+//! lost messages, so the feeds must check their positions before they continue.
+//!
+//! The client always ends in the same way: the sockets are reset and closed, every outstanding
+//! request fails with [`Failure::Lost`], and [`Input::ConnDown`] comes last. A session that could
+//! not be logged out is kept in [`Memory`] for the next client.
 
 mod addresses;
 mod call;
@@ -56,23 +62,25 @@ use crate::time::Millis;
 
 /// An idle socket is pinged after this long, unless its owner asks for a longer time.
 pub const IDLE_PING: Duration = Duration::from_secs(5);
-/// The longest silence towards a 0.10 server, which by default ends a session after 36 s of it.
+/// The longest time without a request to a server of version 0.10, which by default ends a session
+/// that has been silent for 36 s.
 const LEASE_PING: Duration = Duration::from_secs(25);
 /// The longest that a close waits for its logout.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
-/// The largest reply frame to a request of the client's own.
+/// The reply limit of the requests that the client makes for itself, such as logins and pings.
 const SMALL_REPLY: u32 = 64 * 1024;
 
 /// A socket of one client. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SocketId(u64);
 
-/// What the kernel has moved on a socket, which the host's reads and writes do not show.
+/// The progress that the kernel has made on a socket. The host's reads and writes do not show it,
+/// because the kernel buffers both.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SocketProgress {
     /// When the peer last acknowledged more bytes, if it has since the previous report.
     pub acked_at: Option<Millis>,
-    /// Those bytes were not written before this time.
+    /// The newly acknowledged bytes were written at or after this time.
     pub unacked_since: Millis,
     /// When more bytes last arrived. TLS and a gateway hold them back until a block is complete.
     pub received_at: Option<Millis>,
@@ -81,14 +89,16 @@ pub(crate) struct SocketProgress {
 /// What the client asks of its host.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// Connect to `host:port` within `connect_timeout`, exchange [`Client::handshake`] for
-    /// [`Client::handle_handshake`], and report [`Client::handle_opened`]. Whether that succeeds or
-    /// not, the socket ends with one [`Client::handle_closed`].
+    /// Connect to `address` within `connect_timeout`. Then write the frame from
+    /// [`Client::handshake`], pass the reply to [`Client::handle_handshake`], and call
+    /// [`Client::handle_opened`]. Whether or not that succeeds, call [`Client::handle_closed`] once
+    /// when the socket is gone.
     Open {
         socket: SocketId,
         address: Arc<str>,
     },
-    /// Write a frame after the earlier ones → [`Client::handle_written`].
+    /// Write this frame after the earlier ones, and report the progress with
+    /// [`Client::handle_written`].
     Write {
         socket: SocketId,
         number: u64,
@@ -100,34 +110,35 @@ pub(crate) enum Output {
     },
     Event(Input),
     ConnEvent(ConnEvent),
-    /// For the log: a reply to no outstanding request is ignored.
+    /// Log that a reply matched no outstanding request and was ignored.
     Stray {
         size: u32,
     },
-    /// For the log: a node cannot be reached at one of its addresses.
+    /// Log that a node cannot be reached at one of its addresses.
     NodeUnreachable(ConnFailure),
 }
 
 /// What to do with the bytes that follow a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Body {
-    /// Read them → [`Client::handle_body`].
+    /// Read this many bytes, and pass them to [`Client::handle_body`].
     Read(usize),
-    /// Read the first ones → [`Client::handle_body`], and discard the others.
+    /// Read the first `read` bytes and pass them to [`Client::handle_body`], then discard `discard`
+    /// more.
     Start {
         read: usize,
         discard: usize,
     },
     Discard(usize),
-    /// The socket is being reset.
+    /// Read nothing, because the socket is being reset.
     None,
 }
 
-/// What a client is made of.
+/// The settings and resources of a new client.
 pub(crate) struct ClientOptions {
     pub conn: ConnId,
     pub cluster: Arc<ClusterPlan>,
-    /// The node to log in at; `None`: the configured addresses in order.
+    /// The node to log in at, or `None` to try the configured addresses in order.
     pub node: Option<Arc<str>>,
     pub memory: Memory,
     pub entropy: Entropy,
@@ -142,15 +153,16 @@ struct Home {
 
 enum Phase {
     Dialling,
-    /// Speaking 0.9, where a request is one frame on the one socket.
+    /// Connected to server 0.9, where a request is one frame on the only socket.
     Direct(SocketId),
-    /// Speaking 0.10.
+    /// Connected to server 0.10, where each request is routed to a node.
     Routed(Box<Calls>),
     LoggingOut {
         cause: ConnFailure,
         until: Millis,
     },
-    /// Waiting for the host to close the sockets, and so to free the buffers (I3).
+    /// Waiting for the host to close the sockets. Until then the kernel may refer to the buffers of
+    /// requests, so their failure is not reported yet (I3).
     Closing(ConnFailure),
     Ended,
 }
@@ -162,7 +174,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Begins to dial.
+    /// Creates a client, whose first output opens a socket.
     pub fn new(options: ClientOptions) -> Client {
         let ClientOptions { conn, cluster, node, memory, entropy } = options;
         let configured = || cluster.addresses.iter().map(|it| it.as_str().into()).collect();
@@ -173,7 +185,8 @@ impl Client {
         Client { conn, phase: Phase::Dialling, pool }
     }
 
-    /// Certain once the client is up.
+    /// The server's protocol version. Until the client is up, this is only the one that it tries
+    /// first.
     #[cfg(test)]
     pub fn dialect(&self) -> Dialect {
         self.pool.login.dialect()
@@ -183,7 +196,7 @@ impl Client {
         matches!(self.phase, Phase::Ended)
     }
 
-    /// See [`crate::shard::event::Output::Request`].
+    /// Sends a request, which ends in one [`Input::Replied`] with this ticket.
     pub fn request(
         &mut self,
         now: Millis,
@@ -211,14 +224,16 @@ impl Client {
                 self.pool.send(*socket, envelope.number, call.encode(envelope)?, flight);
                 Ok(())
             }),
-            // Every node leads to the primary, so the caller need not look for another one.
+            // On 0.10 this client routes each request to the primary by itself. Name the current
+            // node as the primary, so that the caller keeps using this connection.
             Phase::Routed(calls) if asks_for_primary => {
                 let primary = Reply::Primary(node_at(&calls.home().place));
                 return self.pool.reply(ticket, Ok(management::Answer::Plain(primary)));
             }
             Phase::Routed(calls) => has_room(calls.len())
                 .map(|()| calls.push(ticket, Call::new(now, call, reply_limit, timeout))),
-            // The caller still takes the slot for up, and would repeat a failed request at once.
+            // The caller does not know yet that the connection is ending, and would retry a failed
+            // request at once. So the request fails only together with `ConnDown`.
             Phase::LoggingOut { .. } | Phase::Closing(_) => {
                 self.pool.lost.insert(ticket);
                 return;
@@ -250,7 +265,7 @@ impl Client {
         self.pool.idle_ping = silence;
     }
 
-    /// Starts or cancels a wait.
+    /// Starts or cancels a long poll.
     pub fn wait(&mut self, now: Millis, command: WaitCommand) {
         match (&mut self.phase, command) {
             (Phase::Routed(calls), command) => calls.wait(now, command, &mut self.pool),
@@ -259,7 +274,7 @@ impl Client {
         }
     }
 
-    /// See [`crate::shard::event::Output::Close`].
+    /// Logs out if necessary and closes the sockets, which ends in [`Input::ConnDown`].
     pub fn close(&mut self, now: Millis) {
         if !matches!(self.phase, Phase::LoggingOut { .. }) {
             self.end(now, ConnFailure::Closed);
@@ -271,7 +286,8 @@ impl Client {
         self.pool.outputs.pop_front()
     }
 
-    /// When [`Client::handle_timeout`] is due. Any other call may change it.
+    /// The time at which to call [`Client::handle_timeout`]. Any other call to the client may
+    /// change it.
     pub fn poll_timeout(&self) -> Option<Millis> {
         let own = match &self.phase {
             Phase::Routed(calls) => calls.poll_timeout(),
@@ -289,14 +305,15 @@ impl Client {
         self.advance(now);
     }
 
-    /// Whether the next [`Client::handshake`] makes the server hash a password, and so must wait
-    /// for its turn ([`pacer`]). A token and the bind of a session are cheap.
+    /// Whether the next [`Client::handshake`] makes the server hash a password. That is slow, so
+    /// the host must first wait for its turn ([`pacer`]). Logging in with a token, or joining an
+    /// existing session, is cheap.
     pub fn needs_turn(&self, credentials: &Credentials) -> bool {
         matches!(credentials, Credentials::Password { .. }) && !self.pool.login.can_bind()
     }
 
-    /// The first frame for a stream that has just been connected. A name may have several socket
-    /// addresses, so one socket may see several handshakes.
+    /// Returns the login request for a socket that has just connected. A host name may resolve to
+    /// several addresses, so this can be called several times for one [`SocketId`].
     pub fn handshake(
         &mut self,
         socket: SocketId,
@@ -305,8 +322,9 @@ impl Client {
         self.pool.handshake(socket, credentials)
     }
 
-    /// Takes a frame that follows the handshake; see [`handshake_header`]. `true`: the server has
-    /// accepted it. `false`: the frame answers something else. After an error the stream is closed.
+    /// Handles a frame that arrives after the login request; see [`handshake_header`]. Returns true
+    /// if the server has accepted the login, and false if the frame answers something else. After
+    /// an error, the host closes the stream.
     pub fn handle_handshake(
         &mut self,
         socket: SocketId,
@@ -321,7 +339,8 @@ impl Client {
         self.advance(now);
     }
 
-    /// The frame with this number is at the socket, or with `is_whole` all of it is written.
+    /// Reports that the host has begun to write the frame with this number, or with `is_whole` that
+    /// it has finished.
     pub fn handle_written(&mut self, now: Millis, socket: SocketId, number: u64, is_whole: bool) {
         self.pool.handle_written(now, socket, number, is_whole);
     }
@@ -334,12 +353,12 @@ impl Client {
         body
     }
 
-    /// Where the records begin in the body that is to be read, if it answers a poll.
+    /// If the body that comes next answers a poll, returns the position of its first record.
     pub fn records_at(&self, socket: SocketId) -> Option<usize> {
         self.pool.records_at(socket)
     }
 
-    /// Some bytes of a body have arrived.
+    /// Reports that a part of a body has arrived, which restarts the request's timeout.
     pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
         self.pool.handle_progress(now, socket);
     }
@@ -372,13 +391,15 @@ impl Client {
         }
     }
 
-    /// The socket is closed, or could not be opened. After a reset, `cause` is ignored.
+    /// Reports that a socket is closed or could not be opened. If the client itself asked for a
+    /// reset, `cause` is ignored.
     pub fn handle_closed(&mut self, now: Millis, socket: SocketId, cause: ConnFailure) {
         self.pool.handle_closed(socket, cause);
         self.advance(now);
     }
 
-    /// Does everything that follows from a change.
+    /// Handles the pending socket events and sends the calls that have become ready, until nothing
+    /// is left to do.
     fn advance(&mut self, now: Millis) {
         loop {
             let outcome = match (self.pool.notices.pop_front(), &mut self.phase) {
@@ -395,7 +416,7 @@ impl Client {
         }
     }
 
-    /// An error ends the client.
+    /// Handles one event of a socket. An error ends the client.
     fn handle_notice(&mut self, now: Millis, notice: Notice) -> Result<(), ConnFailure> {
         let pool = &mut self.pool;
         match (notice, &mut self.phase) {
@@ -444,14 +465,15 @@ impl Client {
             (Notice::Failed(Owner::Call(ticket), failure), Phase::Direct(_)) => {
                 pool.reply(ticket, Err(failure));
             }
-            // The client is ending, and its end fails the call.
+            // The client is ending, and will report this call as lost when it has ended.
             (Notice::Failed(Owner::Call(ticket), _), _) => drop(pool.lost.insert(ticket)),
             (Notice::Bound { .. } | Notice::Answered(_) | Notice::Failed(..), _) => {}
         }
         Ok(())
     }
 
-    /// Moves one phase towards the end. The first cause is kept.
+    /// Moves the client one phase closer to its end. If it is already ending, the earlier cause is
+    /// kept.
     fn end(&mut self, now: Millis, cause: ConnFailure) {
         let is_dialling = match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Ended => return,
@@ -465,7 +487,8 @@ impl Client {
             Phase::Direct(_) => false,
             Phase::Dialling => cause == ConnFailure::Closed,
         };
-        // After a fault the server is not likely to answer, and the slot is dialled again.
+        // After a fault the server is unlikely to answer a logout, and the next connection will
+        // reuse the session.
         let can_log_out = !cause.is_fault() || matches!(cause, ConnFailure::UntestedServer { .. });
         if !can_log_out || !self.pool.login.may_have_session() {
             return self.close_sockets(cause);
@@ -533,7 +556,8 @@ fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnFailure> {
     Ok(())
 }
 
-/// An error means that there is no session to end.
+/// Sends the logout of a 0.10 session. Returns an error if there is no session to end, so that the
+/// client closes at once.
 fn log_out(pool: &mut Pool, socket: SocketId) -> Result<(), ConnFailure> {
     if !pool.login.may_have_session() {
         return Err(ConnFailure::Closed);
@@ -561,7 +585,7 @@ fn malformed(expect: Expected, number: u64, error: WireError) -> String {
     MalformedReply { number, what: expect.name(), error }.to_string()
 }
 
-/// A roster entry that leads to `place`.
+/// Describes the server at `place` as a node of the cluster.
 fn node_at(place: &Place) -> Node {
     let (ip, port) = place.peer.rsplit_once(':').unwrap_or_default();
     let (ip, tcp_port) = (ip.to_owned(), port.parse().unwrap_or(0));

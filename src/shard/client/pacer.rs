@@ -1,26 +1,27 @@
-//! The order in which the password logins of a process reach one node.
+//! Limits how many password logins of this process are at one node at a time.
 //!
-//! A server hashes a password for about 60 ms, and answers nobody meanwhile. [`IN_FLIGHT`] logins
-//! are therefore at the node, and the others wait in the order of their arrival. The wait has no
-//! timeout. It ends without a turn only if the node leaves that many logins in a row unanswered,
-//! so a silent node costs the whole queue one `connect_timeout`.
+//! A server hashes a password for about 60 ms, and answers nobody meanwhile. Only [`IN_FLIGHT`]
+//! logins are therefore sent at a time, and the others wait in the order of their arrival. The wait
+//! has no timeout of its own. If that many logins in a row time out, all waiting ones fail too, so
+//! a silent node costs the whole queue only one `connect_timeout`.
 
 use std::collections::VecDeque;
 
-/// With two, one lost login stops nobody, and the server hashes while a reply travels.
+/// The most logins at a node at once. With two, one lost login does not hold up the queue, and the
+/// server can hash one password while the other reply travels.
 const IN_FLIGHT: usize = 2;
 
 /// How a login has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Accepted or refused, also by a closed port.
+    /// The node has accepted or refused the login. A closed port counts as a refusal.
     Answered,
     TimedOut,
     /// Its connection is no longer wanted.
     Cancelled,
 }
 
-/// How a wait ends.
+/// How the wait of a queued login ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Turn {
     Granted,
@@ -31,7 +32,7 @@ pub(crate) enum Turn {
 pub(crate) struct Pacer<T> {
     waiting: VecDeque<T>,
     in_flight: Vec<T>,
-    /// Timeouts since the last answer.
+    /// The number of logins that have timed out since the node last answered one.
     timeouts: usize,
 }
 
@@ -48,7 +49,8 @@ impl<T> Pacer<T> {
         self.waiting.is_empty() && self.in_flight.is_empty()
     }
 
-    /// Forgets the logins that have an end, and calls `tell` for each wait that is over.
+    /// Removes the logins for which `end` returns a result, and calls `tell` for each waiting login
+    /// that may now start or has to fail.
     pub fn advance(&mut self, end: impl Fn(&T) -> Option<End>, mut tell: impl FnMut(&mut T, Turn)) {
         self.waiting.retain(|login| end(login).is_none());
         self.in_flight.retain(|login| {

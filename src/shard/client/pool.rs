@@ -1,7 +1,7 @@
-//! The sockets of one client, from their dials to their ends.
+//! The sockets of one client, from connecting to closing.
 //!
-//! The pool turns what the host reports about sockets into [`Notice`]s for the layers above, and
-//! collects the [`Output`]s of all layers.
+//! This layer turns what the host reports about sockets into [`Notice`]s, on which the rest of the
+//! client acts. It also holds the queue of the client's [`Output`]s.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,28 +26,29 @@ use crate::shard::event::{ConnFailure, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
 
-/// A longer reply does not arrive in one piece, so its beginning is reported by itself.
+/// A reply above this size takes several packets, so the arrival of its header is reported
+/// separately. Pacing measures the network's delay by it.
 const LONG_REPLY: usize = 4096;
 
 pub(super) enum Notice {
-    /// A socket has passed its handshake.
+    /// A socket has logged in, or has joined the existing session.
     Bound {
         socket: SocketId,
         place: Place,
         server_version: String,
     },
-    /// `address` is the last one that was tried.
+    /// No address could be connected to. `address` is the last one that was tried.
     DialFailed {
         address: Arc<str>,
         error: ConnFailure,
     },
     Answered(Answer),
     Failed(Owner, Failure),
-    /// A socket that had passed its handshake is gone.
+    /// A socket that was logged in has failed, which ends the client.
     Broken(ConnFailure),
 }
 
-/// Whether a socket leads to an address.
+/// Whether the client has a socket to an address.
 pub(super) enum Reach {
     Up(SocketId),
     Dialling,
@@ -57,16 +58,17 @@ pub(super) enum Reach {
 pub(super) struct Pool {
     pub cluster: Arc<ClusterPlan>,
     pub login: Login,
-    /// See [`super::Client::set_idle_ping`].
+    /// How long a socket may be silent before it is pinged.
     pub idle_ping: Duration,
     pub outputs: VecDeque<Output>,
     pub notices: VecDeque<Notice>,
-    /// The calls that were in flight on sockets that are gone.
+    /// The calls that were in flight on sockets that are gone. They fail as lost when the client
+    /// ends.
     pub lost: BTreeSet<Ticket>,
-    /// The address that accepted a login or a bind last.
+    /// The address that most recently accepted a login, or a further socket for the session.
     pub accepted_by: Option<Arc<str>>,
     sockets: BTreeMap<SocketId, Socket>,
-    /// By the id of the socket that is being opened.
+    /// The connection attempts in progress, by the id of the socket that each is opening.
     dials: BTreeMap<SocketId, Dial>,
     /// Sockets that were reset and that the host has not closed yet.
     closing: BTreeSet<SocketId>,
@@ -90,7 +92,8 @@ impl Pool {
         }
     }
 
-    /// Ends in [`Notice::Bound`] or [`Notice::DialFailed`].
+    /// Connects to `first`, or else to each of `others` in turn. The attempt ends in
+    /// [`Notice::Bound`] or [`Notice::DialFailed`].
     pub fn dial(&mut self, first: Arc<str>, others: VecDeque<Arc<str>>, may_log_in: bool) {
         self.open(Dial::new(first, others, may_log_in));
     }
@@ -104,7 +107,7 @@ impl Pool {
         found.map_or(Reach::Down, |(id, _)| Reach::Up(*id))
     }
 
-    /// Each open socket in turn, beginning with the oldest.
+    /// Picks an open socket round-robin: turn 0 is the oldest socket, turn 1 the next, and so on.
     pub fn socket_in_turn(&self, turn: usize) -> Option<SocketId> {
         self.sockets.keys().nth(turn % self.sockets.len().max(1)).copied()
     }
@@ -120,7 +123,8 @@ impl Pool {
         }
     }
 
-    /// Sends a read without a body, which is the same in both dialects.
+    /// Sends a request that has no body, such as a ping. Such a request is encoded alike in both
+    /// dialects.
     pub fn send_read(&mut self, socket: SocketId, read: &Request, owner: Owner, time: Duration) {
         let envelope = self.login.next(true);
         let frame = encode(read, envelope).expect("a header alone is a valid frame");
@@ -142,7 +146,7 @@ impl Pool {
         self.sockets.get(&socket).is_some_and(Socket::is_busy)
     }
 
-    /// Tells the server to drop a parked read. Its reply, if one comes, is discarded.
+    /// Tells the server to cancel a long poll. If a reply still comes, it is discarded.
     pub fn cancel(&mut self, socket: SocketId, number: u64) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
         open.cancel(number);
@@ -151,8 +155,9 @@ impl Pool {
         self.outputs.push_back(Output::Write { socket, number, frame });
     }
 
-    /// Resets all sockets but one that can carry a logout, which is returned. A socket with
-    /// requests in flight cannot: only its reset keeps a send from being written later.
+    /// Resets all sockets except an idle one, which is returned so that it can carry the logout. A
+    /// socket with requests in flight has to be reset, because a send could otherwise still be
+    /// written later.
     pub fn keep_idle_socket(&mut self) -> Option<SocketId> {
         let is_idle = |socket: &Socket| !socket.is_busy() && !socket.is_writing;
         let kept = self.sockets.iter().find(|(_, socket)| is_idle(socket)).map(|(id, _)| *id);
@@ -160,7 +165,7 @@ impl Pool {
         kept
     }
 
-    /// Resets the sockets and gives up the dials.
+    /// Resets every socket except `kept`, including those that are still connecting.
     pub fn reset_all_but(&mut self, kept: Option<SocketId>) {
         let ids: Vec<SocketId> = self.sockets.keys().chain(self.dials.keys()).copied().collect();
         ids.into_iter().filter(|id| Some(*id) != kept).for_each(|id| self.reset(id));
@@ -330,6 +335,7 @@ impl Pool {
         due.into_iter().for_each(|socket| self.watch(now, socket));
     }
 
+    /// Fails, repeats or pings for the overdue requests of one socket.
     fn watch(&mut self, now: Millis, socket: SocketId) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
         let overdue = open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping);

@@ -1,9 +1,12 @@
-//! The primary and the incarnation of each partition of a 0.10 cluster, and the socket to it.
+//! Finds and caches the *route* of each partition of a 0.10 cluster: which node is its primary, and
+//! which *incarnation* of the partition exists. A topic that is deleted and created again has a new
+//! incarnation.
 //!
-//! A route is asked for once, and again after a refusal. Any node answers, perhaps with an old
-//! view, so a cached route never goes back. The first query goes to the node that the client logged
-//! in at, its home. Later ones go to the node that refused and to the others in turn, because a
-//! node that is cut off from its cluster keeps its old view.
+//! The client asks for a route at its first use, and again after a node has refused a request. Any
+//! node answers, but perhaps from an old view, so an older route never replaces a newer one. The
+//! first query goes to the node at which the client logged in. Later ones alternate between the
+//! node that refused and the other nodes, because a node that is cut off from its cluster keeps its
+//! old view.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::iggy_wire::{Request, WireError};
 use crate::shard::event::ConnFailure;
 use crate::time::Millis;
 
-/// The most routes that are cached. Beyond that, they are all asked for again.
+/// The most routes that are cached. When the cache is full, it is emptied.
 const MOST_ROUTES: usize = 1 << 17;
 /// How long a topic's partition count is used for balanced sends.
 const COUNT_LIFETIME: Duration = Duration::from_secs(5);
@@ -41,7 +44,7 @@ pub(super) struct Primary {
 
 pub(super) enum Located {
     At(Primary),
-    /// A query or a dial is under way.
+    /// The route is being asked for, or the primary is being connected to.
     Pending,
     /// No address of the primary can be reached.
     Unreachable,
@@ -62,11 +65,13 @@ struct Entry {
     answered_at: Millis,
     /// The node that has denied being the primary since the latest answer.
     denied_by: Option<Primary>,
-    /// The latest query went to a node that had denied it.
+    /// The latest query went to the node in `denied_by`, so the next one goes to another.
     asked_denier: bool,
-    /// How often the route was doubted since it last changed.
+    /// How often the route has been marked stale since it last changed. This selects the node to
+    /// ask next.
     doubts: usize,
-    /// At partition 0: how many balanced sends the topic has had.
+    /// In the entry of partition 0: the number of balanced sends to the topic, which selects the
+    /// partition of the next one.
     turns: u32,
 }
 
@@ -75,7 +80,7 @@ pub(super) struct Routes {
     entries: BTreeMap<Partition, Entry>,
     addresses: Addresses,
     roster: Freshness,
-    /// Requests wait only for the first roster.
+    /// The list of nodes has arrived at least once. Requests do not wait for a later refresh.
     has_roster: bool,
 }
 
@@ -85,7 +90,8 @@ impl Routes {
         Routes { home, entries, addresses, roster, has_roster: false }
     }
 
-    /// Starts whatever is missing to reach the primary.
+    /// Returns the socket to the partition's primary. If the list of nodes, the route or the socket
+    /// is missing, starts to get it.
     pub fn locate(
         &mut self,
         now: Millis,
@@ -115,7 +121,9 @@ impl Routes {
         })
     }
 
-    /// The partition for the next balanced send. `first` is the topic's partition 0.
+    /// Picks the partition for the next balanced send, round-robin. `first` is the topic's
+    /// partition 0, whose route has the partition count. Returns `None` while that route is being
+    /// asked for.
     pub fn balance(
         &mut self,
         now: Millis,
@@ -136,7 +144,8 @@ impl Routes {
         }))
     }
 
-    /// The route, unless it is being asked for.
+    /// Returns the cached route if it is fresh. Otherwise asks for it, unless a query is already in
+    /// flight.
     fn route(
         &mut self,
         now: Millis,
@@ -161,7 +170,8 @@ impl Routes {
         if let Some(primary) = primary.filter(|_| doubts > 1) {
             self.dial_another_node(now, primary, doubts, pool);
         }
-        // Deniers take every second turn, so halving lets each socket have one.
+        // Every second query goes to the node that refused. Halve the count, so that the queries in
+        // between still reach every socket.
         let turn = if is_denied { doubts / 2 } else { doubts };
         let socket = denier.or_else(|| pool.socket_in_turn(turn)).unwrap_or(self.home.socket);
         let (owner, timeout) = (Owner::Route(partition.clone()), pool.cluster.request_timeout);
@@ -180,7 +190,8 @@ impl Routes {
         }
     }
 
-    /// The route is asked for again before its next use.
+    /// Marks the route as stale, so that it is asked for again before its next use. `denied_by` is
+    /// the node that has just denied being the primary, if any.
     pub fn doubt(&mut self, partition: &Partition, denied_by: Option<Primary>) {
         let Some(entry) = self.entries.get_mut(partition) else { return };
         if entry.freshness == Freshness::Fresh {
@@ -189,13 +200,14 @@ impl Routes {
         }
     }
 
-    /// The caller has been told that the partition is gone, so any incarnation may follow.
+    /// Drops the route of a partition that the caller knows to be gone, so that a new incarnation
+    /// is accepted.
     pub fn forget(&mut self, partition: &Partition) {
         self.entries.remove(partition);
     }
 
-    /// Takes the answer to a query, or `None` if it failed. Returns whether the partition is
-    /// another one than before.
+    /// Records the answer to a query for a route, or `None` if the query failed. Returns true if
+    /// the partition has a new incarnation.
     pub fn handle_route(&mut self, now: Millis, partition: &Partition, new: Option<Route>) -> bool {
         let entry = self.entries.entry(partition.clone()).or_default();
         let denier = entry.denied_by.take();
@@ -218,8 +230,8 @@ impl Routes {
         route.incarnation != old.incarnation
     }
 
-    /// Takes the roster, or `None` if the query failed. The known addresses then serve until one
-    /// of them fails.
+    /// Records the list of nodes, or `None` if the request for it failed. In that case the known
+    /// addresses are used until one of them fails.
     pub fn handle_roster(&mut self, roster: Option<&[Replica]>) {
         (self.roster, self.has_roster) = (Freshness::Fresh, true);
         if let Some(roster) = roster {

@@ -1,11 +1,16 @@
 //! The requests in flight on one socket, and their deadlines.
 //!
-//! Deadlines measure silence. Replies share the socket, so a byte of any reply restarts the timers
-//! of reads and pings, until a later request has been answered; from then on only their own bytes
-//! count. For a send, only its own bytes ever count, until the peer's TCP has acknowledged the
-//! last of them. A read that times out triggers a ping; a send that times out ends the socket. So
-//! does a read whose reply stops halfway: no other reply can arrive, and its buffer must be freed
-//! before the request returns its reservation.
+//! A request times out after a period without progress, however long it takes in all. What counts
+//! as progress depends on the request:
+//!
+//! A read or a ping may be queued behind other replies on the same socket, so a byte of any reply
+//! restarts its timer. Once a later request has been answered, it is evidently not queued, and only
+//! its own bytes count. For a send, only its own bytes ever count, until the peer's TCP has
+//! acknowledged the last of them.
+//!
+//! A read that times out triggers a ping, and a send that times out ends the socket. A read whose
+//! reply stops halfway ends the socket too: no other reply can arrive behind it, and its buffer
+//! must be freed before the feed releases the memory that it reserved.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,10 +30,11 @@ use crate::shard::event::{ConnFailure, Ticket};
 use crate::shard::wait::WaitId;
 use crate::time::Millis;
 
-/// How many cancelled reads are remembered, so that their replies are not logged as strays.
+/// How many cancelled long polls are remembered, so that their late replies are not logged as
+/// unexpected.
 const CANCELLED_MOST: usize = 1024;
 
-/// Who waits for a reply.
+/// The part of the client, or the caller's request, for which a reply is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
     Ping,
@@ -40,7 +46,7 @@ pub(super) enum Owner {
     Wait(WaitId),
 }
 
-/// A request without a reply.
+/// A request that has not been answered yet.
 pub(super) struct Flight {
     owner: Owner,
     expect: Expected,
@@ -49,19 +55,19 @@ pub(super) struct Flight {
     stage: Stage,
     /// When its latest bytes were handed to the kernel.
     written_at: Millis,
-    /// A later read or ping was answered before this one: it is not queued behind others.
+    /// A later request has been answered first, so this one is not queued behind other replies.
     overtaken: bool,
-    /// Its reply was announced, and a buffer of that size is being filled.
+    /// The header of the reply has arrived, and its body is being read.
     arriving: bool,
-    /// The frame to write once more after silence.
+    /// A copy of the request, to send once more at the first timeout.
     resend: Option<Outgoing>,
     is_repeated: bool,
 }
 
-/// How far a request is, and since when nothing has moved.
+/// How far a request has been written. The time is that of its latest progress.
 #[derive(Clone, Copy)]
 enum Stage {
-    /// Waiting for the writer; the requests ahead of it have deadlines.
+    /// Not written yet. It needs no deadline, because the requests ahead of it have one.
     Queued,
     Writing(Millis),
     Waiting(Millis),
@@ -74,17 +80,17 @@ pub(super) struct Answer {
     pub header: ReplyHeader,
     pub mark: Option<Mark>,
     pub body: Bytes,
-    /// The request was written twice, and this may answer either.
+    /// The request was sent twice, and this reply may answer either copy.
     pub is_repeated: bool,
 }
 
 /// What a reply header announces.
 pub(super) enum Announced {
     Reply,
-    /// A reply of which only so many bytes of the body are needed.
+    /// The reply to a long poll, of whose body only this many bytes are needed.
     Start(u32),
     Cancelled,
-    /// No request waits for it.
+    /// A reply that matches no outstanding request.
     Stray,
     TooLarge {
         owner: Owner,
@@ -97,7 +103,7 @@ pub(super) enum Announced {
 pub(super) struct Overdue {
     pub timed_out: Vec<Owner>,
     pub resend: Vec<(u64, Outgoing)>,
-    /// The timeout of the ping to send.
+    /// If a ping is to be sent, its timeout.
     pub ping: Option<Duration>,
     pub cause: Option<ConnFailure>,
 }
@@ -105,7 +111,7 @@ pub(super) struct Overdue {
 pub(super) struct Socket {
     pub address: Arc<str>,
     dialect: Dialect,
-    /// By number, which is the order of asking.
+    /// The unanswered requests by request number, which grows in the order in which they were made.
     flights: BTreeMap<u64, Flight>,
     /// The header of the reply whose body is being read.
     incoming: Option<(ReplyHeader, Option<Mark>)>,
@@ -113,9 +119,10 @@ pub(super) struct Socket {
     pinging: bool,
     heard_at: Millis,
     wrote_at: Millis,
-    /// A frame is written in part. It may be the repeat of a request that has ended since.
+    /// A frame is partly written. It may be the second copy of a request that has been answered
+    /// meanwhile.
     pub is_writing: bool,
-    /// The next check of the deadlines.
+    /// When the deadlines have to be checked next.
     pub watch_at: Millis,
 }
 
@@ -135,22 +142,26 @@ impl Flight {
         }
     }
 
-    /// A parked read, of whose body the first `kept` bytes are read. Other replies pass it.
+    /// Creates a long poll, of whose reply only the first `kept` bytes are read. The server answers
+    /// later requests meanwhile, so it counts as overtaken from the start.
     pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> Flight {
         Flight { overtaken: true, ..Flight::new(Owner::Wait(id), Expect::Polled, kept, timeout) }
     }
 
-    /// The first timeout repeats `frame`. Only for a server that executes a number at most once.
+    /// Sends `frame` again at the first timeout instead of failing. This is safe only with a server
+    /// that executes each request number at most once.
     pub fn with_resend(self, frame: Option<Outgoing>) -> Flight {
         Flight { resend: frame, ..self }
     }
 
-    /// The server answers a send when it is stored, whatever else it answers meanwhile.
+    /// Whether the request writes messages. The server answers it when they are stored, and answers
+    /// other requests meanwhile.
     fn is_send(&self) -> bool {
         matches!(self.expect, Expected::Plain(Expect::Sent { .. }))
     }
 
-    /// `heard`: when a byte of any reply arrived last.
+    /// When the request times out, or `None` if writing it has not begun. `heard` is the time at
+    /// which the latest byte of any reply arrived.
     fn deadline(&self, heard: Millis) -> Option<Millis> {
         let (Stage::Writing(moved) | Stage::Waiting(moved)) = self.stage else { return None };
         let is_queued = !self.is_send() && !self.overtaken;
@@ -198,7 +209,7 @@ impl Socket {
         self.cancelled.push_front(number);
     }
 
-    /// Bytes of this request have moved, and with `is_whole` all of them.
+    /// Records that a part of this request has been written, or with `is_whole` all of it.
     pub fn handle_written(&mut self, now: Millis, number: u64, is_whole: bool) {
         (self.wrote_at, self.is_writing) = (now, !is_whole);
         let Some(flight) = self.flights.get_mut(&number) else { return };
@@ -227,7 +238,7 @@ impl Socket {
         }
     }
 
-    /// The call that the announced reply answers.
+    /// The ticket of the call whose reply is being read.
     pub fn incoming_call(&self) -> Option<Ticket> {
         match self.flights.get(&self.incoming.as_ref()?.0.request)?.owner {
             Owner::Call(ticket) => Some(ticket),
@@ -235,7 +246,8 @@ impl Socket {
         }
     }
 
-    /// A reply belongs to a request when its number and its kind of operation fit.
+    /// Matches a reply's header to a request. Both the request number and the kind of operation
+    /// must agree.
     pub fn handle_header(
         &mut self,
         now: Millis,
@@ -259,7 +271,7 @@ impl Socket {
         if is_wait { Announced::Start(flight.reply_limit) } else { Announced::Reply }
     }
 
-    /// Bytes of a body have arrived.
+    /// Records that a part of a body has arrived, which restarts the timer of its request.
     pub fn handle_progress(&mut self, now: Millis) {
         self.heard_at = now;
         let number = self.incoming.as_ref().map(|(reply, _)| reply.request);
@@ -274,7 +286,7 @@ impl Socket {
         (flight.expect == Expected::Plain(Expect::Polled)).then(|| self.dialect.records_at())
     }
 
-    /// The body of the announced reply.
+    /// Completes the reply whose header came last, and ends its request.
     pub fn handle_body(&mut self, body: Bytes) -> Option<Answer> {
         let (header, mark) = self.incoming.take()?;
         let flight = self.flights.remove(&header.request)?;
@@ -285,16 +297,18 @@ impl Socket {
         Some(Answer { owner, expect, header, mark, body, is_repeated })
     }
 
-    /// The read that waits for no other, once it is written. Sends have numbers of their own, so
-    /// this is the only read that an answered send is known to have passed.
+    /// The number of the oldest unanswered read, if it has been written completely. Sends and reads
+    /// are numbered separately, so this is the only read that an answered send is known to have
+    /// overtaken.
     fn oldest_read(&self) -> Option<u64> {
         let is_read = |it: &Flight| !it.is_send() && !matches!(it.owner, Owner::Wait(_));
         let (number, flight) = self.flights.iter().find(|(_, it)| is_read(it))?;
         matches!(flight.stage, Stage::Waiting(_)).then_some(*number)
     }
 
-    /// Unanswered requests up to `number` get their timeout once more, counted from their own bytes
-    /// alone: traffic for other requests must not hide a reply that never comes.
+    /// Marks the unanswered reads up to `number` as overtaken. Their timeout starts once more, and
+    /// from then on only their own bytes restart it. Otherwise steady traffic would hide a reply
+    /// that never comes.
     fn overtake(&mut self, number: u64) {
         for (_, flight) in self.flights.range_mut(..=number) {
             if !flight.is_send() && !flight.overtaken {
@@ -303,7 +317,7 @@ impl Socket {
         }
     }
 
-    /// Takes the overdue requests out and schedules the next check.
+    /// Removes the requests that have timed out, and schedules the next check.
     pub fn handle_timeout(
         &mut self,
         now: Millis,
@@ -314,7 +328,8 @@ impl Socket {
         self.flights.retain(|number, flight| {
             flight.deadline(heard).is_none_or(|at| at > now) || found.keeps(*number, flight)
         });
-        // A frame without a request has no deadline, and neither have those queued behind it.
+        // A frame can outlive its request, as a second copy does. If writing it is stuck, no
+        // request's deadline would notice, so end the socket here.
         let is_timed = |flight: &Flight| matches!(flight.stage, Stage::Writing(_));
         let is_stuck = self.is_writing && heard.max(self.wrote_at) + ping_timeout <= now;
         if is_stuck && !self.flights.values().any(is_timed) {
@@ -333,8 +348,9 @@ impl Socket {
         found
     }
 
-    /// When a ping is due. On 0.10 the session's lease needs a frame, whatever is in flight.
-    /// Pings are four times as frequent there, because the server may have a shorter lease.
+    /// When an idle socket is to be pinged. A session of 0.10 expires unless we send something,
+    /// even while requests are in flight. It is pinged four times as often as configured, because
+    /// the server's limit may be shorter than the default.
     fn idle_at(&self, idle_ping: Duration) -> Option<Millis> {
         match self.dialect {
             Dialect::V09 => {
@@ -346,12 +362,14 @@ impl Socket {
 }
 
 impl Overdue {
-    /// Takes note of an overdue request. Returns whether it stays in flight.
+    /// Decides what follows from one request's timeout. Returns whether the request stays in
+    /// flight.
     fn keeps(&mut self, number: u64, flight: &mut Flight) -> bool {
         let silent = ConnFailure::Silent(flight.timeout);
         let is_stuck = matches!(flight.stage, Stage::Writing(_));
         if flight.arriving && !flight.is_send() && flight.owner != Owner::Ping {
-            // Ends with the socket, when its buffer is gone.
+            // The reply has stopped halfway. The request fails only when the socket is closed,
+            // which frees the reply's buffer.
             self.cause.get_or_insert(silent);
             return true;
         }

@@ -1,11 +1,14 @@
-//! The waits at a 0.10 cluster: each is one fetch for every primary of its partitions.
+//! Long polls at a 0.10 cluster. One [`Wait`] becomes one *fetch* request to each node that is the
+//! primary of some of its partitions.
 //!
-//! A fetch serves as a notification. It asks for the fewest bytes that a server allows, and only
-//! the table at the start of its reply is kept, because a first message of any size comes anyway.
-//! The first answer that names a partition ends the wait, and the other fetches are cancelled.
+//! The fetch only serves as a notification. It asks for the fewest bytes that the server allows.
+//! The server sends the first message anyway, however large, so only the table at the start of the
+//! reply is kept. The first reply that names a partition ends the wait, and the other fetches are
+//! cancelled.
 //!
-//! A server leaves out idle partitions, but also those that it has no room for. A partition with
-//! messages ends a fetch at once, so only an empty answer that took its time shows idle partitions.
+//! The server leaves idle partitions out of its reply, but also those for which it has no room. A
+//! partition with messages ends a fetch at once. The partitions are therefore known to be idle only
+//! if the reply is empty and came after the full waiting time.
 
 use std::collections::BTreeMap;
 
@@ -33,22 +36,25 @@ pub(super) struct Waits {
 struct Fetches {
     topic: TopicName,
     partitions: Vec<u32>,
-    /// A fetch that is answered after this time has waited. The server's clock may run faster.
+    /// An empty reply after this time shows that the server waited in vain. It is a little before
+    /// the requested time, because the server's clock may run faster.
     waited_at: Millis,
-    /// By request number.
+    /// The node of each unanswered fetch, by request number.
     in_flight: BTreeMap<u64, Primary>,
 }
 
 impl Waits {
-    /// The client ends. Its fetches are cancelled, so that no logout queues behind them.
+    /// Fails every wait, because the client ends. The fetches are cancelled, so that the logout
+    /// does not queue behind them.
     pub fn abandon(mut self, pool: &mut Pool) {
         while let Some(&id) = self.waits.keys().next() {
             self.finish(id, Err(Failure::Lost), pool);
         }
     }
 
-    /// Uses only the routes that polls have found. A poll finds a missing one, and notices if the
-    /// partition was replaced meanwhile.
+    /// Sends the fetches of a wait. If the primary of a partition is not connected, the wait ends
+    /// at once with a refusal for that partition. The feed then polls it, which finds the route and
+    /// notices if the topic was replaced meanwhile.
     pub fn start(
         &mut self,
         now: Millis,
@@ -98,7 +104,8 @@ impl Waits {
         Ok(())
     }
 
-    /// Returns whether the wait had not ended yet.
+    /// Cancels the fetches of a wait without reporting a result. Returns false if the wait had
+    /// already ended.
     pub fn cancel(&mut self, id: WaitId, pool: &mut Pool) -> bool {
         let Some(fetches) = self.waits.remove(&id) else { return false };
         for (number, primary) in fetches.in_flight {
@@ -121,7 +128,8 @@ impl Waits {
         }
     }
 
-    /// Returns the server's refusal of the whole fetch, if it is one.
+    /// Handles the reply to one fetch. Returns the server's error if it has refused the whole
+    /// fetch.
     pub fn handle_answer(
         &mut self,
         now: Millis,

@@ -1,10 +1,13 @@
-//! Which node of the destination cluster takes each write of a routed feed.
+//! Finds and remembers which node of the destination cluster accepts each write of a routed feed.
 //!
-//! Each partition has its own leader, and topics are created at the metadata leader. A write that
-//! a node refuses as "not accepted" was never admitted, so it can be repeated at any node. After a
-//! run of refusals that [`Target`] moves to the next node, and it stays where it is accepted.
-//! A node that is not configured gets no send until it has shown one of the feed's topics with the
-//! expected creation time, because an advertised address may lead to another cluster.
+//! Each partition has its own leader, and topics are created at the metadata leader. A write that a
+//! node refuses as "not accepted" was not executed, so it can be repeated at any node. When a node
+//! keeps refusing the writes of a [`Target`], they move to the next node, and stay at the first
+//! that accepts them.
+//!
+//! An advertised address may lead to another cluster. A node that is not in the configuration
+//! therefore gets no send until it has passed a *probe*: a lookup of one of the feed's topics must
+//! return the expected creation time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +52,7 @@ struct Leader {
 #[derive(Debug)]
 struct Probe {
     topic: TopicName,
-    /// Microseconds.
+    /// The expected creation time of the topic, in microseconds.
     created_at: u64,
     passed: bool,
 }
@@ -58,7 +61,8 @@ struct Probe {
 #[derive(Debug)]
 pub(crate) struct LeaderCache {
     pub dialer: Dialer,
-    /// Only the targets that were refused at some time.
+    /// The leader of each target that a node has refused at some time. All other targets use a
+    /// configured address.
     leaders: BTreeMap<Target, Leader>,
     conns: BTreeMap<Arc<str>, NodeConns>,
     probes: BTreeMap<Arc<str>, Probe>,
@@ -77,7 +81,8 @@ impl LeaderCache {
         self.conns.get(node)
     }
 
-    /// [`NodeConns::pick`] among those connections.
+    /// Picks one of the connections to the leader for this request, if a leader was found. See
+    /// [`NodeConns::pick`].
     pub fn pick(&mut self, ctx: &mut Ctx<'_>, token: Token, wanted: Wanted) -> Option<ConnId> {
         let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
         self.conns.get_mut(node)?.pick(ctx, &self.dialer, wanted)
@@ -98,7 +103,8 @@ impl LeaderCache {
         unconfigured.is_none_or(|node| self.probes.get(node).is_some_and(|probe| probe.passed))
     }
 
-    /// Whether the cluster has several nodes, or has not told yet. Asks once on each connection.
+    /// Whether the cluster has several nodes, or their number is still unknown. The first call on
+    /// each connection requests the list of nodes.
     pub fn may_have_several(&self, ctx: &mut Ctx<'_>, conn: ConnId) -> bool {
         if ctx.conns.takes_roster(conn) {
             self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
@@ -106,7 +112,8 @@ impl LeaderCache {
         ctx.conns.nodes(conn).is_none_or(Nodes::are_several)
     }
 
-    /// Learns from a reply whether its node leads. Returns a log line if the target moves on.
+    /// Learns from a reply whether its node is the leader. Returns a line for the log if the writes
+    /// move to another node.
     pub fn handle_reply(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -116,7 +123,7 @@ impl LeaderCache {
     ) -> Option<String> {
         let target = Target::of(token);
         match reply {
-            // Every node answers lookups.
+            // Every node answers reads, so their success says nothing about the leader.
             Ok(Reply::Topic(_) | Reply::Options(_) | Reply::Polled(_)) => {}
             Ok(_) => self.leaders.get_mut(&target)?.rotation = Rotation::default(),
             Err(Failure::Refused(ServerError::NOT_ACCEPTED)) => {
@@ -175,7 +182,8 @@ impl LeaderCache {
         }
     }
 
-    /// Takes the reply to a probe. Returns the node if it is quarantined as a result.
+    /// Handles the reply to a probe. If the node belongs to another cluster, it is quarantined and
+    /// returned.
     pub fn handle_probe(
         &mut self,
         ctx: &mut Ctx<'_>,

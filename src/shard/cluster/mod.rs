@@ -1,4 +1,9 @@
-//! A cluster of several nodes: its members, the quorum read of a log end, and untrusted addresses.
+//! What a feed needs to know about a cluster of several nodes.
+//!
+//! `nodes` matches configured and advertised addresses, and `quorum` reads a partition's end offset
+//! from a majority of the nodes. `rotation` and `leader_cache` find the node that accepts writes,
+//! `node_conns` holds the connections to it, and `quarantine` remembers addresses that lead to
+//! another cluster.
 
 pub(crate) mod leader_cache;
 pub(crate) mod node_conns;

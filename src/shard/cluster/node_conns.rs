@@ -1,7 +1,7 @@
 //! The connections of a routed feed to one node, which are opened on demand.
 //!
-//! No other source uses them: a send that times out or exceeds the frame limit closes its
-//! connection, and with it every request in flight.
+//! No other source shares them, because a send that times out or exceeds the server's frame limit
+//! closes its connection, and fails every request in flight there.
 
 use std::sync::Arc;
 
@@ -16,19 +16,20 @@ const PLAIN: usize = DOWNSTREAM_CONNECTIONS - 1;
 /// Which connection a request should take.
 #[derive(Clone, Copy)]
 pub(crate) enum Wanted {
-    /// The one with the fewest requests. If all are busy and they are fewer than `most`, one more
-    /// is opened, so that a busy partition has a TCP window of its own.
+    /// The connection with the fewest requests in flight. If all are busy and there are fewer than
+    /// `most`, one more is opened, so that a busy partition gets a TCP window of its own.
     Plain { most: usize },
-    /// The one for destinations that failed recently, so that their next timeout does not close
-    /// the connection of a healthy destination.
+    /// The separate connection for destinations that have failed recently, so that their next
+    /// timeout does not close the connection of a healthy destination.
     Suspect,
 }
 
 #[derive(Debug)]
 pub(crate) struct NodeConns {
-    /// `None`: whichever configured address answers first.
+    /// The node, or `None` for the first configured address that answers.
     node: Option<Arc<str>>,
-    /// The first is always there, and the last is for [`Wanted::Suspect`].
+    /// The connections that have been opened. The first always exists, and the last is for
+    /// [`Wanted::Suspect`].
     slots: [Option<ConnId>; PLAIN + 1],
 }
 
@@ -47,7 +48,8 @@ impl NodeConns {
         self.all().find(|conn| ctx.conns.is_up(*conn))
     }
 
-    /// The wanted connection, or any other until that one is up.
+    /// Returns the wanted connection, and opens it if necessary. Until it is up, any other
+    /// connection to the node stands in.
     pub fn pick(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, wanted: Wanted) -> Option<ConnId> {
         let other = self.any_up(ctx)?;
         let Wanted::Plain { most } = wanted else {
@@ -59,7 +61,7 @@ impl NodeConns {
         let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).in_flight;
         let up = plain.iter().flatten().copied().filter(|conn| ctx.conns.is_up(*conn));
         let best = up.min_by_key(in_flight);
-        // One that is being dialled has no request either.
+        // A connection that is still being dialled counts as idle, so only one is added at a time.
         if plain.iter().flatten().all(|conn| in_flight(conn) > 0)
             && let Some(free) = plain.iter_mut().take(most).find(|slot| slot.is_none())
         {
@@ -68,9 +70,11 @@ impl NodeConns {
         best.or(Some(other))
     }
 
-    /// A further plain connection is not dialled again until a request wants it, so that every
-    /// source gets its first connection soon after a restart of the server. After a timeout, the
-    /// connection for suspects is opened ahead of the retry.
+    /// Handles the loss of a connection.
+    ///
+    /// An additional connection is given up until a request needs it again. After a restart of the
+    /// server, every source thus gets its first connection soon. After a timeout, the connection
+    /// for failing destinations is opened, so that it is ready for the retry.
     pub fn handle_down(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, conn: ConnId) {
         let is_silent = matches!(ctx.conns.slot(conn).down_cause, Some(ConnFailure::Silent(_)));
         if is_silent && self.slots.contains(&Some(conn)) {

@@ -1,11 +1,15 @@
-//! A cluster's nodes: the advertised addresses, the configured ones, and which of them are the
-//! same.
+//! Matches the addresses that the operator has configured for a cluster with those that its nodes
+//! advertise in the *roster*, the server's list of nodes. A quorum read needs this to count each
+//! node once.
 //!
-//! A set of voters is either the configured or the advertised addresses, never a mixture, because a
-//! node under two names would count twice ([`Nodes::told_apart`]). The roster determines the number
-//! of nodes. Nodes that share an address, as behind NAT, have one vote, and a majority is still
-//! that of all nodes. An advertised loopback address is used only over a loopback connection. From
-//! elsewhere it leads to another server, perhaps to the mirror's other side.
+//! A quorum read asks either the configured or the advertised addresses, never a mixture, because a
+//! node with two names would count twice ([`Nodes::told_apart`]). The roster determines the number
+//! of nodes. Nodes that share an address, as behind NAT, have one vote together, while a majority
+//! is still counted among all nodes.
+//!
+//! An advertised loopback address is used only if the cluster itself was reached over loopback.
+//! From another machine it would lead to a different server, perhaps even to the other side of the
+//! mirror.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -38,12 +42,12 @@ pub struct Voters {
     pub is_advertised: bool,
 }
 
-/// The turnout of a quorum read.
+/// How many nodes took part in a quorum read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Heard {
     /// How many distinct nodes certainly answered.
     pub nodes: usize,
-    /// How many addresses answered.
+    /// How many addresses answered. Several of them may lead to the same node.
     pub answers: usize,
 }
 
@@ -55,8 +59,8 @@ impl Place {
 }
 
 impl Nodes {
-    /// Takes the roster that the server at `place` returned. If it is empty, every configured
-    /// address counts as a node.
+    /// Combines the configured addresses with the roster that the server at `place` returned. If
+    /// the roster is empty, every configured address counts as a node.
     pub fn new(configured: &[String], roster: &[Node], place: &Place) -> Nodes {
         let mut nodes = Nodes::default();
         for address in configured {
@@ -82,10 +86,11 @@ impl Nodes {
         self.count / 2 + 1
     }
 
-    /// The sets of voters in the order they are tried: the configured addresses if they are at
-    /// least as many as the nodes, then the advertised ones if they are a majority. Fewer
-    /// configured addresses prove nothing: the IPv4 and IPv6 addresses of one node would be a
-    /// majority of three.
+    /// The sets of addresses that a quorum read can ask, in the order in which to try them.
+    ///
+    /// The configured addresses qualify if there are at least as many as nodes. Fewer prove
+    /// nothing: the IPv4 and the IPv6 address of one node would count as two of three. The
+    /// advertised addresses qualify if they are a majority.
     pub fn voters(&self) -> Vec<Voters> {
         let configured = Voters { addresses: self.configured.clone(), is_advertised: false };
         let advertised = Voters { addresses: self.advertised.clone(), is_advertised: true };
@@ -99,12 +104,13 @@ impl Nodes {
         all
     }
 
-    /// How many distinct nodes these places certainly are. All must belong to one set of voters.
+    /// Returns a lower bound for the number of distinct nodes among `places`, which must all come
+    /// from one set of [`Voters`].
     ///
-    /// A node may have several addresses, so only its advertised one identifies it. If any
-    /// configured address or its peer is advertised, the addresses that are not do not count. If
-    /// none is, as behind NAT, the operator is trusted to list every node, and each address beyond
-    /// the number of nodes may be a duplicate.
+    /// A node may have several addresses, and only its advertised one identifies it. If any
+    /// configured address or peer matches an advertised one, only the matching places count. If
+    /// none does, as behind NAT, the operator is trusted to have listed every node. Each configured
+    /// address beyond the number of nodes is then assumed to be a duplicate.
     pub fn told_apart(&self, places: &[Place]) -> usize {
         let of_peer = |peer: &str| self.advertised.iter().position(|it| same_address(it, peer));
         let name_of = |place: &Place| of_peer(&place.peer).or_else(|| of_peer(&place.address));
@@ -150,8 +156,8 @@ impl Nodes {
         self.to_try().iter().any(|known| same_address(known, address))
     }
 
-    /// The other addresses to try for a send: the configured ones, then the remaining advertised
-    /// ones.
+    /// All addresses at which a refused send can be tried: first the configured ones, then the
+    /// other advertised ones.
     pub fn to_try(&self) -> Vec<Arc<str>> {
         let mut all = self.configured.clone();
         for address in &self.advertised {
@@ -160,7 +166,8 @@ impl Nodes {
         all
     }
 
-    /// Describes a missed majority, with advice if addresses are missing or ambiguous.
+    /// Explains to the operator that too few nodes answered, with advice if addresses are missing
+    /// or ambiguous.
     pub fn too_few(&self, heard: Heard, silent: &str) -> String {
         let (count, majority, configured) = (self.count, self.majority(), self.configured.len());
         let Heard { nodes, answers } = heard;

@@ -1,7 +1,8 @@
 //! Advertised addresses that were found to lead to another cluster.
 //!
-//! A roster may be out of date, a network may translate addresses, and an address may have been
-//! reassigned. A feed avoids such an address for a while and shows it in its status.
+//! That can happen when a cluster's list of nodes is out of date, when the network translates
+//! addresses, or when an address has been reassigned. A feed avoids such an address for a while,
+//! and shows it in its status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use super::nodes::Nodes;
 use crate::shard::snapshot::ForeignNode;
 use crate::time::Millis;
 
-/// A quarantine ends, because the node may be a follower that had yet to learn of the topic.
+/// How long an address is avoided. It is tried again afterwards, because the node may be a follower
+/// of the right cluster that had not yet learned of the topic.
 const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The nodes, each with the end of its quarantine.
@@ -36,7 +38,7 @@ impl NodeQuarantine {
         self.0.retain(|(node, _)| nodes.names(&node.address));
     }
 
-    /// The nodes for status, also those whose quarantine has ended.
+    /// The nodes to show in status, including those whose quarantine has expired.
     pub fn shown(&self) -> Vec<ForeignNode> {
         self.0.iter().map(|(node, _)| node.clone()).collect()
     }

@@ -1,4 +1,5 @@
-//! The quorum read of a partition's end offset: the queries to each node and the count of answers.
+//! Reads the end offset of a partition from a majority of the nodes. A single follower may lag, and
+//! a mirror that trusted it would send messages twice. Each node is asked as follows:
 //!
 //! ```text
 //! node ─▶ same topic identity? ─▶ poll past the end ─┬─ end
@@ -18,8 +19,8 @@ use crate::ingest::history::end_of_last_poll;
 use crate::shard::event::{Failure, Place};
 use crate::time::UnixMicros;
 
-/// An offset beyond every log, where a poll returns the end and no message. It leaves room for a
-/// server to add to it.
+/// An offset beyond the end of every partition. A poll there returns the last offset and no
+/// message. It is half the maximum, so that the server can add to it without an overflow.
 const BEYOND: u64 = u64::MAX / 2;
 
 /// The sequence of queries to one node.
@@ -53,14 +54,15 @@ pub enum Silence {
 /// One node's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown {
-    /// The node's address.
+    /// The node that answered.
     pub place: Place,
     /// The partition's end offset on that node.
     pub end: u64,
 }
 
 impl EndOffsetQuery {
-    /// `created_at` is the topic's creation time as a configured address reports it.
+    /// Prepares the queries for one node. `created_at` is the topic's creation time as a configured
+    /// address reports it.
     pub fn new(topic: &TopicName, partition: u32, created_at: u64) -> EndOffsetQuery {
         EndOffsetQuery { topic: topic.clone(), partition, created_at, question: Question::Identity }
     }
@@ -94,7 +96,8 @@ impl EndOffsetQuery {
                 end => Some(end),
             },
             (Question::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
-            // A message exists, and the previous poll reported offset 0 as the last one.
+            // The reply is too large, so a message exists. The previous poll gave 0 as the last
+            // offset, so it is the only one.
             (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
             (_, Err(failure)) => Some(Err(Silence::Mute(failure.to_string()))),
             (_, Ok(_)) => Some(Err(Silence::Mute("unexpected reply type".into()))),
@@ -113,7 +116,8 @@ impl EndOffsetQuery {
     }
 }
 
-/// Explains why a topic is not the one created at `created_at`, if it is not.
+/// Checks that `info` describes the topic that was created at `created_at`. If not, returns an
+/// explanation for the operator.
 pub fn stranger(info: Option<&TopicInfo>, name: &TopicName, created_at: u64) -> Option<String> {
     let seen = match info {
         Some(info) if info.created_at == created_at => return None,
@@ -126,7 +130,8 @@ pub fn stranger(info: Option<&TopicInfo>, name: &TopicName, created_at: u64) -> 
     ))
 }
 
-/// Counts the nodes that answered, each once. `home` is the current node if it is a voter.
+/// Counts the distinct nodes that answered. `home` is the node that the feed is connected to, if
+/// its answer counts as a vote.
 pub fn heard(nodes: &Nodes, home: Option<&Place>, shown: &[Shown]) -> Heard {
     let others = shown.iter().map(|shown| &shown.place);
     let places: Vec<Place> = home.into_iter().chain(others).cloned().collect();

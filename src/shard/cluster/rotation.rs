@@ -25,17 +25,19 @@ pub(crate) struct Dialer {
     pub feed: FeedId,
     pub source: SourceKey,
     pub cluster: Arc<ClusterPlan>,
-    /// The initial back-off of each new slot.
+    /// The back-off with which each new connection starts.
     pub backoff: Backoff,
 }
 
 impl Dialer {
-    /// A slot to `node`, or with `None` to the first configured address that answers.
+    /// Assigns the feed a connection to `node`, or with `None` to the first configured address that
+    /// answers.
     pub fn assign(&self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) -> ConnId {
         ctx.conns.assign(self.options(node), ctx.now.mono, self.backoff.clone())
     }
 
-    /// A slot to `node` for a query, while the feed sends through another slot.
+    /// Borrows a connection to `node` for a question, while the feed goes on sending over its own
+    /// connection.
     pub fn visit(&self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
         ctx.conns.visit(self.options(Some(node)), ctx.now.mono, self.backoff.clone())
     }
@@ -52,10 +54,11 @@ impl Dialer {
     }
 }
 
-/// A run of refusals. Replace it with the default when a write is accepted.
+/// Tracks how long a node has been refusing writes, and which node to try next. Reset it to the
+/// default when a write is accepted.
 #[derive(Debug, Default)]
 pub(crate) struct Rotation {
-    /// The first refusal since the latest move.
+    /// The time of the first refusal at the current node.
     refused_since: Option<Millis>,
     /// The node that was tried last, as an index into [`Nodes::to_try`].
     tried: Option<usize>,

@@ -1,4 +1,5 @@
-//! The two clocks of a thread, read before a step and nowhere else.
+//! The monotonic clock and the wall clock of a thread. The event loop reads them before each step
+//! and passes the time to the pipeline, which never reads a clock itself.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,23 +12,25 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Starts at zero.
+    /// Creates a clock whose monotonic time starts at zero.
     pub fn start() -> Clock {
         Clock { start: Instant::now() }
     }
 
-    /// Both clocks now.
+    /// Reads both clocks.
     pub fn now(&self) -> Now {
         let mono = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
         Now { mono: Millis(mono), wall: wall() }
     }
 
-    /// For the clock of another thread.
+    /// Converts a time of this clock to an [`Instant`], which another thread can convert to its own
+    /// clock.
     pub(crate) fn instant(&self, at: Millis) -> Instant {
         self.start + Duration::from_millis(at.0)
     }
 
-    /// Rounded down, and zero for a time before the start.
+    /// Converts an [`Instant`] to a time of this clock, rounded down. An instant before the clock's
+    /// start becomes zero.
     pub(crate) fn millis(&self, at: Instant) -> Millis {
         Millis(0) + at.saturating_duration_since(self.start)
     }

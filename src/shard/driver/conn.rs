@@ -1,8 +1,9 @@
-//! A connection to an Iggy cluster: the host of a [`Client`] on real sockets.
+//! A connection to an Iggy cluster over real sockets.
 //!
-//! The client decides, and this module performs its outputs. Each socket has a task, which opens it
-//! ([`super::login`]) and then reads and writes ([`super::traffic`]). One more task is the timer.
-//! The rest of the thread holds a [`Conn`], which only changes state and wakes those tasks.
+//! The protocol logic is in [`Client`], a state machine without I/O, and this module does the I/O
+//! that it asks for. Each socket has a task, which connects and logs in ([`super::login`]) and then
+//! reads and writes ([`super::traffic`]). One more task watches the deadlines. The rest of the
+//! thread holds a [`Conn`], whose methods never wait: they change the state and wake those tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -36,20 +37,21 @@ use crate::time::Millis;
 /// How long the timer sleeps when nothing is due.
 const FAR: Duration = Duration::from_secs(3600);
 
-/// After a request of this size, TCP has measured the round trip often enough to report it.
+/// While it sends a request of at least this many bytes, TCP takes enough samples for a useful
+/// round-trip time.
 const LONG_REQUEST: usize = 4096;
 
 /// What a connection needs from its thread.
 pub struct Dial {
-    /// Slot.
+    /// The id under which the connection's events are reported.
     pub conn: ConnId,
-    /// Where and how to log in.
+    /// The cluster's addresses, credentials and timeouts.
     pub cluster: Arc<ClusterPlan>,
-    /// The node to reach; `None`: the configured addresses in order.
+    /// The node to connect to, or `None` to try the configured addresses in order.
     pub node: Option<Arc<str>>,
-    /// Where events go.
+    /// The queue that receives the connection's events.
     pub events: Rc<EventQueue>,
-    /// For host names.
+    /// Resolves host names.
     pub resolver: Rc<Resolver>,
 }
 
@@ -58,19 +60,21 @@ pub struct Conn {
     shared: Rc<Shared>,
 }
 
-/// State of a connection, shared by its tasks and its [`Conn`]; one thread.
+/// The state that a [`Conn`] shares with its tasks, which all run on one thread.
 pub(super) struct Shared {
     pub(super) dial: Dial,
     client: RefCell<Client>,
     sockets: RefCell<BTreeMap<SocketId, Rc<Socket>>>,
-    /// The client's time 0.
+    /// The instant from which the client's [`Millis`] count.
     start: Instant,
-    /// When the timer wakes by itself, and how to wake it earlier.
+    /// When the timer task will wake by itself. If a deadline moves before that, `timer` wakes it.
     alarm_at: Cell<Millis>,
     timer: RefCell<Option<Waker>>,
-    /// When the timer reads the sockets' meters. It is unset while they are idle.
+    /// When the timer task next reads the kernel's counters of the sockets, or `None` while they
+    /// are idle.
     meter_at: Cell<Option<Millis>>,
-    /// See [`crate::shard::event::Output::ScanPolls`].
+    /// Whether large poll replies are verified while they arrive. See
+    /// [`crate::shard::event::Output::ScanPolls`].
     pub(super) scans_polls: Cell<bool>,
     strays: Cell<u64>,
     log: RefCell<LogLimit>,
@@ -84,12 +88,12 @@ pub(super) struct Socket {
     /// The kernel's counters at the latest [`Conn::take_counters`].
     counted: Cell<TcpCounters>,
     meter: RefCell<SocketMeter>,
-    /// A long request was written since the latest reply.
+    /// A request of at least [`LONG_REQUEST`] bytes has been written since the latest reply.
     has_sent_long: Cell<bool>,
 }
 
 impl Dial {
-    /// A client that has begun to dial.
+    /// Creates the protocol state machine, whose first output opens a socket.
     pub(super) fn client(&self, memory: Memory) -> Client {
         let (conn, cluster, node) = (self.conn, self.cluster.clone(), self.node.clone());
         let entropy = Box::new(|bytes: &mut [u8]| {
@@ -100,12 +104,13 @@ impl Dial {
 }
 
 impl Conn {
-    /// Dials, in a task of its own.
+    /// Starts to connect and to log in. The result arrives as an event.
     pub fn open(dial: Dial) -> Conn {
         Conn::reopen(dial, Memory::default())
     }
 
-    /// The same, with what earlier connections to the cluster have left.
+    /// Like [`Conn::open`], but reuses the protocol version and the sessions of earlier connections
+    /// to the cluster.
     pub(super) fn reopen(dial: Dial, memory: Memory) -> Conn {
         let shared = Rc::new(Shared {
             client: RefCell::new(dial.client(memory)),
@@ -124,7 +129,8 @@ impl Conn {
         Conn { shared }
     }
 
-    /// See [`crate::shard::event::Command::Request`].
+    /// Sends a request, whose result arrives as an event. See
+    /// [`crate::shard::event::Command::Request`].
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
         let call = (ticket, request);
         self.shared.drive(|client, now| client.request(now, call, reply_limit, timeout));
@@ -152,7 +158,7 @@ impl Conn {
         self.shared.scans_polls.set(true);
     }
 
-    /// See [`crate::shard::event::Command::Close`].
+    /// Closes the connection. See [`crate::shard::event::Command::Close`].
     pub fn close(&self) {
         self.shared.drive(Client::close);
     }
@@ -167,7 +173,7 @@ impl Conn {
         sum
     }
 
-    /// Replies nobody had asked for, so far.
+    /// The number of replies so far that matched no outstanding request.
     pub fn strays(&self) -> u64 {
         self.shared.strays.get()
     }
@@ -189,7 +195,8 @@ impl Shared {
         result
     }
 
-    /// Rounded up, so that a deadline counted from here is never early.
+    /// The current time for the client. It is rounded up, so that a deadline which is counted from
+    /// it is never early.
     fn now(&self) -> Millis {
         Millis(0) + (self.start.elapsed() + Duration::from_micros(999))
     }
@@ -202,7 +209,8 @@ impl Shared {
         client.poll_timeout().into_iter().chain(self.meter_at.get()).min()
     }
 
-    /// A frame of this size passes the socket, so its meter has to be read soon.
+    /// Counts a frame that is sent or received, and makes sure that the timer reads the socket's
+    /// counters soon.
     pub(super) fn count_frame(&self, socket: &Socket, bytes: usize) {
         socket.meter.borrow_mut().count_frame(bytes as u64);
         if self.meter_at.get().is_none() {
@@ -210,7 +218,8 @@ impl Shared {
         }
     }
 
-    /// Reports the socket's round trip before a reply, if a long request has measured it.
+    /// If a large request has just been sent, reports the round-trip time that TCP measured for it.
+    /// Call this before the reply is delivered.
     pub(super) fn report_round_trip(&self, socket: &Socket) {
         let fd = socket.task.fd().filter(|_| socket.has_sent_long.take());
         if let Some(round_trip) = fd.and_then(tcp::round_trip) {
@@ -219,7 +228,8 @@ impl Shared {
         }
     }
 
-    /// Passes the socket's traffic on, and returns what has moved since the previous call.
+    /// Reads the kernel's counters of the socket, and adds them to the cluster's traffic metrics.
+    /// Returns the progress since the previous call.
     pub(super) fn read_meter(&self, socket: &Socket) -> Option<SocketProgress> {
         let mut meter = socket.meter.borrow_mut();
         let counters = socket.task.fd().and_then(tcp::progress);
@@ -228,7 +238,8 @@ impl Shared {
         progress
     }
 
-    /// No deadline is checked before the client knows what the kernel has moved.
+    /// Lets the client check its deadlines. It first learns what the kernel has transferred, so
+    /// that a request on a slow but working link does not time out.
     fn handle_alarm(&self, client: &mut Client, now: Millis) {
         let mut is_moving = false;
         for socket in self.sockets.borrow().values() {
@@ -266,7 +277,7 @@ impl Shared {
             }
             Output::Reset { socket } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
-                    // The reset clears the kernel's counters.
+                    // Read the kernel's counters first, because the reset clears them.
                     self.read_meter(socket);
                     socket.task.fail(ConnFailure::Closed);
                 }

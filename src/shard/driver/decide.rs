@@ -1,4 +1,5 @@
-//! What the loop of a shard calls, so that a test double can stand in for the pipeline.
+//! The interface between a shard's event loop and its pipeline. It is a trait so that a test can
+//! run the loop with a stand-in for the pipeline.
 
 use std::vec::Drain;
 

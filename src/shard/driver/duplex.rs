@@ -1,7 +1,8 @@
 //! Runs an established connection: its reader, writer and watchdog share one task.
 //!
-//! A read or write in flight is never dropped, so the task ends only when both have ended by
-//! themselves. Code that changes a condition they wait for must call [`ConnTask::wake`].
+//! The future of a read or a write in flight must never be dropped, so the task ends only when the
+//! reader and the writer have both returned. They wait for plain conditions without a waker of
+//! their own. Code that changes such a condition must therefore call [`ConnTask::wake`].
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -33,7 +34,7 @@ pub(super) async fn run<E: Clone>(
             if read_done && write_done {
                 return Poll::Ready(());
             }
-            // The watchdog never ends; dropping it drops a timer, no I/O.
+            // The watchdog never returns. It is safe to drop, because it holds only a timer.
             watchdog.as_mut().poll(cx)
         })
         .await;
@@ -41,8 +42,8 @@ pub(super) async fn run<E: Clone>(
     task.close(reading.reunite(writing).expect("halves of one stream"));
 }
 
-/// Calls `on_timeout` at each deadline that `at` returns, which may move closer during the sleep.
-/// Never ends.
+/// Sleeps until the deadline that `at` returns, calls `on_timeout`, and repeats that forever. The
+/// deadline may move closer during the sleep.
 pub(super) async fn watch(at: impl Fn() -> Instant, on_timeout: impl Fn(Instant)) {
     loop {
         let deadline = at();
@@ -55,7 +56,7 @@ pub(super) async fn watch(at: impl Fn() -> Instant, on_timeout: impl Fn(Instant)
     }
 }
 
-/// Waits until `condition` holds.
+/// Waits until `condition` holds. It is checked only when something wakes the task.
 pub(super) async fn until(condition: impl Fn() -> bool) {
     poll_fn(|_| if condition() { Poll::Ready(()) } else { Poll::Pending }).await;
 }

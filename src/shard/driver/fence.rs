@@ -1,7 +1,8 @@
-//! The shard's view of the daemon's lease in its group.
+//! Stops a shard from sending when the daemon's lease in its group has expired, because another
+//! daemon may then take its sources over.
 //!
-//! The shard compares the lease with its own clock at the start of every turn. So it stops sending
-//! in time even if the control thread hangs, and first thing after the process was frozen.
+//! The shard compares the lease with its own clock before every step. It therefore stops in time
+//! even if the control thread hangs, and before it does anything else after the process was frozen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::time::Millis;
 pub(super) struct Fence {
     /// The sources whose state is in etcd.
     sources: Arc<BTreeSet<SourceKey>>,
-    /// When they must stop sending, until that has been applied.
+    /// When the lease expires. It becomes `None` once the expiry has been reported.
     until: Option<Millis>,
     is_renewed: bool,
 }
@@ -27,7 +28,8 @@ impl Fence {
         self.sources.contains(source)
     }
 
-    /// The sources that must not send from now on, if that may have changed.
+    /// After a renewal or an expiry, returns the sources that must not send from now on. The set is
+    /// empty after a renewal.
     pub fn poll(&mut self, now: Millis) -> Option<BTreeSet<SourceKey>> {
         let is_renewed = std::mem::take(&mut self.is_renewed);
         match self.until.take_if(|until| now >= *until) {

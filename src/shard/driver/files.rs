@@ -1,11 +1,11 @@
-//! State file I/O: performs the operations of a save, reads all files at the start, and holds the
-//! directory's lock ([`lock`](mod@lock)).
+//! Reads and writes state files, and locks their directory ([`lock`](mod@lock)).
 //!
-//! [`Save`] decides the order of operations and receives every error unchanged. On io_uring each
-//! operation is awaited. On monoio's epoll driver the same calls are blocking system calls, because
-//! files have no readiness, so a slow disk stalls the shard. Reading and locking always block and
-//! belong on the control thread. Temp files are neither read nor removed here: the next save
-//! replaces them.
+//! [`Save`] decides which operation comes next, and this module performs it and passes back the
+//! result. With io_uring the operations are asynchronous. With epoll they are blocking system
+//! calls, because epoll cannot wait for a file, so a slow disk stalls the shard.
+//!
+//! Reading and locking always block, and belong on the control thread. A temporary file that a
+//! crash has left is never read; the next save replaces it.
 
 #![allow(clippy::disallowed_methods, reason = "the driver's files live here")]
 
@@ -46,7 +46,7 @@ pub struct StateDir {
 }
 
 impl StateDir {
-    /// The directory at `path`; `O_DIRECT` is tried by the first save.
+    /// Refers to the directory at `path`. The first save finds out whether it supports `O_DIRECT`.
     pub fn new(path: impl Into<PathBuf>) -> StateDir {
         StateDir { path: path.into(), direct: AtomicBool::new(true) }
     }
@@ -61,7 +61,8 @@ impl StateDir {
         self.direct.load(Ordering::Relaxed)
     }
 
-    /// The save of `image` as the file of `source` on `shard`, for [`save`].
+    /// Prepares to write `image` as the state file of `source` on `shard`. Pass the result to
+    /// [`save`].
     pub fn begin(&self, source: &str, shard: u16, image: Vec<u8>) -> Save {
         Save::new(&self.path, source, shard, image, self.direct.load(Ordering::Relaxed))
     }
@@ -108,7 +109,7 @@ pub(crate) fn read_state_files(dir: &Path) -> Result<StateFiles, StateError> {
     read_state_files_of(dir, |_| true)
 }
 
-/// The same for the sources that are wanted.
+/// Like [`read_state_files`], but reads only the files of the sources that `is_wanted` accepts.
 pub(crate) fn read_state_files_of(
     dir: &Path,
     is_wanted: impl Fn(&str) -> bool,
@@ -128,7 +129,7 @@ pub(crate) fn read_state_files_of(
     let mut files = StateFiles::default();
     for (source, shard, path) in names {
         let bytes = read_bytes(&path);
-        // A running daemon removes its control files.
+        // A running daemon may have removed this control file since the directory was listed.
         if shard.is_none() && bytes.is_err() && fs::symlink_metadata(&path).is_err() {
             continue;
         }
@@ -183,7 +184,7 @@ fn unreadable(path: &Path, error: &io::Error) -> StateError {
 /// The temp file while it is open, and the bytes to write.
 struct OpenFile {
     file: Option<File>,
-    /// `None` only while a write holds the buffer.
+    /// The bytes to write. It is `None` only while the kernel has the buffer for a write.
     image: Option<Image>,
 }
 
@@ -257,7 +258,7 @@ async fn sync_dir(path: &Path) -> io::Result<()> {
     dir.close().await
 }
 
-/// A copy of the image, aligned for O_DIRECT.
+/// A copy of a state file's bytes, at an address that is aligned for `O_DIRECT`.
 struct Image(AlignedVec<BLOCK>);
 
 impl Image {

@@ -1,4 +1,4 @@
-//! Frames on their way to a socket, gathered into one vectored write.
+//! Gathers the requests that wait for a socket into one vectored write.
 //!
 //! The batch owns every byte that the kernel refers to and moves into the write by value. So
 //! nothing is reused or freed during the write (I3), even if the waiting task is dropped.
@@ -10,7 +10,7 @@ use monoio::buf::IoVecBuf;
 
 use crate::iggy_wire::session::Outgoing;
 
-/// Frames in one write at most.
+/// The most frames in one write.
 const MAX_FRAMES: usize = 32;
 /// A batch that holds this many bytes takes no further frame.
 const ENOUGH: usize = 256 * 1024;
@@ -18,15 +18,15 @@ const ENOUGH: usize = 256 * 1024;
 /// The kernel refuses a write with more parts (`IOV_MAX`).
 const MAX_PARTS: usize = 1024;
 
-/// A numbered frame.
+/// One encoded request.
 pub struct Frame {
-    /// Request number.
+    /// The request's number, by which the client recognizes it.
     pub number: u64,
-    /// Its bytes.
+    /// The header and the body.
     pub bytes: Outgoing,
 }
 
-/// Frames being written.
+/// The frames of the current write, and how much of them the socket has taken.
 #[derive(Default)]
 pub struct WriteBatch {
     frames: VecDeque<Frame>,
@@ -43,7 +43,7 @@ impl WriteBatch {
         self.frames.is_empty()
     }
 
-    /// Moves frames from `queue` in, while there is room.
+    /// Moves frames from the front of `queue` into the batch until the batch is full.
     pub fn fill_from(&mut self, queue: &mut VecDeque<Frame>) {
         while self.frames.len() < MAX_FRAMES && self.left < ENOUGH {
             let Some(frame) = queue.pop_front() else { return };
@@ -52,7 +52,7 @@ impl WriteBatch {
         }
     }
 
-    /// Numbers of the frames in the batch.
+    /// The request numbers of the frames in the batch.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
         self.frames.iter().map(|frame| frame.number)
     }

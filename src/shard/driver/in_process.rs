@@ -36,7 +36,7 @@ pub trait Broker {
 /// Creates the broker that replaces a cluster, on the thread that uses it.
 pub type MakeBroker = Arc<dyn Fn(&ClusterPlan) -> Box<dyn Broker> + Send + Sync>;
 
-/// A broker of this thread.
+/// A broker that several connections of one thread share.
 pub(super) type Shared = Rc<RefCell<Box<dyn Broker>>>;
 
 /// A shard's connection to Iggy, over either transport.
@@ -47,7 +47,8 @@ pub(super) enum Peer {
     InProcess(Box<InProcessConn>),
 }
 
-/// A connection to a broker in this thread. Its client's time stands still.
+/// A connection to a broker in this thread. Every request is answered at once, so the client's
+/// clock never advances and nothing times out.
 pub(super) struct InProcessConn {
     cluster: Arc<ClusterPlan>,
     events: Rc<EventQueue>,
@@ -78,7 +79,8 @@ impl Peer {
 }
 
 impl InProcessConn {
-    /// Logs in: `ConnUp` or `ConnDown` is in the queue when this returns.
+    /// Connects and logs in. When this returns, `ConnUp` or `ConnDown` is already in the event
+    /// queue.
     pub fn open(dial: &Dial, memory: Memory, broker: Shared) -> InProcessConn {
         let (cluster, events) = (dial.cluster.clone(), dial.events.clone());
         let (client, connections) = (RefCell::new(dial.client(memory)), RefCell::default());
@@ -155,7 +157,7 @@ impl InProcessConn {
     }
 }
 
-/// An error closes the socket.
+/// The result of an exchange with the broker. An error closes the socket.
 type Outcome<T = ()> = Result<T, ConnFailure>;
 
 fn violation(why: &str) -> ConnFailure {

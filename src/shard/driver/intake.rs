@@ -11,7 +11,7 @@ use monoio::io::AsyncReadRent;
 
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes};
 
-/// Size of the small buffer.
+/// The size of the buffer through which headers and short bodies are read.
 const AHEAD: usize = 4096;
 /// The read size for discarding an unwanted body.
 const DISCARD: usize = 64 * 1024;
@@ -24,7 +24,7 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// The next header.
+    /// Reads the next header.
     pub async fn header(&mut self, stream: &mut impl AsyncReadRent) -> io::Result<HeaderBytes> {
         loop {
             let waiting = self.buffer.get(self.taken..).unwrap_or_default();
@@ -37,7 +37,7 @@ impl Intake {
         }
     }
 
-    /// The `len` bytes that follow.
+    /// Reads a body of `len` bytes. `progress` is called with the size of each read.
     pub async fn body(
         &mut self,
         stream: &mut impl AsyncReadRent,
@@ -58,7 +58,8 @@ impl Intake {
         self.body_in_pieces(stream, body, (len, len), |read, _| progress(read)).await
     }
 
-    /// Like `body_in`, in reads of at most `piece` bytes. `progress` also gets the body so far.
+    /// Like `body_in`, but reads at most `piece` bytes at a time. `progress` also gets the part of
+    /// the body that has arrived.
     pub(super) async fn body_in_pieces(
         &mut self,
         stream: &mut impl AsyncReadRent,
@@ -102,7 +103,7 @@ impl Intake {
 
     async fn read_more(&mut self, stream: &mut impl AsyncReadRent) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
-        // Less than a header is left.
+        // This moves few bytes, because less than a header is unconsumed.
         buffer.drain(..self.taken.min(buffer.len()));
         self.taken = 0;
         buffer.reserve_exact(AHEAD - buffer.len());

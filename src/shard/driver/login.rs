@@ -1,4 +1,5 @@
-//! Opens one socket of a connection ([`super::connect`]) and carries the client's handshake on it.
+//! Opens one socket to an Iggy node ([`super::connect`]) and logs in on it. The client supplies the
+//! login request and judges the reply.
 
 use std::rc::Rc;
 
@@ -11,7 +12,8 @@ use crate::config::Credentials;
 use crate::shard::client::handshake_header;
 use crate::shard::event::ConnFailure;
 
-/// The intake holds what arrived after the server's answer.
+/// Connects to `address` and logs in. The returned [`Intake`] holds any bytes that arrived after
+/// the reply to the login.
 pub(super) async fn open(
     shared: &Rc<Shared>,
     socket: &Socket,
@@ -20,7 +22,8 @@ pub(super) async fn open(
     let (cluster, resolver) = (&*shared.dial.cluster, &*shared.dial.resolver);
     let lost = |error: std::io::Error| ConnFailure::Lost(format!("{address}: {error}"));
     let log_in = async |stream: &mut Stream, credentials: &Credentials| {
-        // A block of a gateway can take long on a slow link, and its arrival is not silence.
+        // A gateway's block can take long to arrive on a slow link. Report its first bytes, so that
+        // the client does not time out meanwhile.
         let (listener, id) = (shared.clone(), socket.id);
         stream.on_arrival(move || listener.drive(|client, now| client.handle_progress(now, id)));
         let frame = shared.drive(|client, _| client.handshake(socket.id, credentials))?;

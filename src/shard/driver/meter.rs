@@ -14,9 +14,9 @@ use crate::shard::client::SocketProgress;
 use crate::status::traffic::{ClusterTraffic, TrafficByCluster};
 use crate::time::Millis;
 
-/// The time between two looks at the counters of a socket that is in use.
+/// How often the counters of a socket are read while it is in use.
 pub(super) const METER_INTERVAL: Duration = Duration::from_millis(500);
-/// The entries that the queue to the control thread holds.
+/// The capacity of the queue to the control thread.
 const QUEUED_ENTRIES: usize = 1024;
 
 /// Carries the traffic of every thread's sockets to the control thread. Clones share one queue.
@@ -44,23 +44,25 @@ impl TrafficQueue {
 
 #[derive(Debug, Default)]
 pub(super) struct SocketMeter {
-    /// The counters at the previous look.
+    /// The counters as they were read last.
     seen: TcpProgress,
-    /// What the queue has not taken yet.
+    /// The traffic that has not been sent to the control thread yet.
     unreported: ClusterTraffic,
     /// The peer has acknowledged everything that was written before this time.
     acked_before: Millis,
-    /// A later time, for which that holds once the peer has acknowledged this many bytes.
+    /// The next value of `acked_before`, and the count of acknowledged bytes at which it becomes
+    /// true.
     awaited: Option<(Millis, u64)>,
 }
 
 impl SocketMeter {
-    /// A frame of this size is sent or received.
+    /// Counts the uncompressed bytes of a frame that is sent or received.
     pub fn count_frame(&mut self, bytes: u64) {
         self.unreported.uncompressed += bytes;
     }
 
-    /// Whether the counters may change although nothing is read or written.
+    /// Whether the kernel still holds unacknowledged bytes, so that the counters can change without
+    /// a read or a write of ours.
     pub fn is_sending(&self) -> bool {
         self.seen.unacked > 0
     }
@@ -89,7 +91,8 @@ impl SocketMeter {
         progress
     }
 
-    /// Passes the traffic on. If the queue is full, the next call does.
+    /// Sends the counted traffic to the control thread. If the queue is full, the traffic is kept
+    /// for the next call.
     pub fn report(&mut self, queue: &TrafficQueue, cluster: &Arc<str>) {
         if self.unreported != ClusterTraffic::default()
             && queue.sender.try_send((cluster.clone(), self.unreported)).is_ok()

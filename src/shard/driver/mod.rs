@@ -1,12 +1,14 @@
 //! The monoio driver: the only code of a shard that touches the kernel.
 //!
-//! It turns every command into I/O and the end of that I/O into exactly one event, and decides
-//! nothing. [`shard`] is the loop of one pinned thread. [`conn`] is a connection to Iggy and [`pg`]
-//! one to Postgres; both are built on [`dial`], [`duplex`] and [`tls`].
-//! [`gateway`] has the threads of `tidegate gateway`. Threads share only mailboxes.
+//! The driver performs each output of the pipeline, reports the result as exactly one input, and
+//! decides nothing itself. [`shard`] is the event loop of one pinned thread. [`conn`] is a
+//! connection to Iggy and [`pg`] one to Postgres; both are built on [`dial`], [`duplex`] and
+//! [`tls`]. [`files`] writes state files. [`gateway`] has the threads of `tidegate gateway`.
+//! Threads share only mailboxes.
 //!
-//! A read or write in flight is never dropped: its connection is reset instead, and the operation
-//! ends by itself ([`socket`]).
+//! The future of a read or a write in flight is never dropped, because monoio would lose the bytes
+//! that it has already transferred. To stop such an operation, the driver resets its connection,
+//! which makes it fail ([`socket`]).
 
 #![allow(clippy::disallowed_methods, reason = "clocks, sockets and threads live here")]
 

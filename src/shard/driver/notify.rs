@@ -1,4 +1,5 @@
-//! Wakes one waiting task of the same thread; a notification before the wait is kept.
+//! Lets one task wake another on the same thread. A notification that comes before the wait is
+//! kept, so it cannot be lost.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

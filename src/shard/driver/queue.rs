@@ -1,7 +1,8 @@
-//! The queue in which a thread's I/O tasks leave events for its main loop. It has no locks and is
-//! never shared between threads. Its length is bounded by the outstanding work: one event per
-//! request, connection, save and mailbox message. A shard reads every input, and any other reader
-//! only the events.
+//! The queue in which the I/O tasks of a thread leave their results for its event loop.
+//!
+//! It has no locks and is never shared between threads. Its length is bounded by the outstanding
+//! work, since each request, connection, save and mailbox message adds a fixed number of inputs.
+//! The methods for other programs, which see only [`crate::shard::event::Event`]s, are in `compat`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -46,7 +47,7 @@ impl EventQueue {
         self.inputs.borrow_mut().pop_front()
     }
 
-    /// Wakes the reader without an event: something outside the queue changed.
+    /// Wakes the reader although no event was added, for example because its mailbox has a message.
     pub fn wake(&self) {
         if let Some(reader) = self.reader.take() {
             reader.wake();

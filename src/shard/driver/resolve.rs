@@ -1,5 +1,6 @@
-//! What a dial needs from outside its thread: addresses, each cluster's TLS settings and current
-//! credentials ([`super::access`]), and the turn of a login ([`crate::shard::client::pacer`]).
+//! Supplies what a new connection needs from outside its thread: the addresses of a host name, the
+//! cluster's TLS settings and current credentials ([`super::access`]), and permission to log in,
+//! since password logins to one node are rate-limited ([`crate::shard::client::pacer`]).
 //!
 //! One thread owns all of it ([`service`]). The others send it requests and are woken for the
 //! replies ([`reply`]), so a shard neither blocks nor locks when it dials (I6). Literal addresses

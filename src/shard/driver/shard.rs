@@ -1,10 +1,12 @@
-//! The loop of one shard thread: inputs in, one step, outputs out, sleep.
+//! The event loop of one shard thread.
 //!
-//! A turn takes a limited number of inputs, steps the pipeline once and starts its outputs, without
-//! blocking. Connections and saves run as tasks on the same thread and put their completions into
-//! the input queue. The loop counts its turns and tracks the longest one; a shard whose count stops
-//! is stuck. Messages that do not fit the control thread's mailbox are kept for the next turn,
-//! except snapshots, which the next one replaces.
+//! Each iteration takes a limited number of queued inputs, runs one step of the pipeline, starts
+//! the I/O that the step asks for, and sleeps until an input arrives or a timer is due. Connections
+//! and saves run as tasks on the same thread, and queue their results as inputs.
+//!
+//! The loop counts its iterations, so that `/livez` can tell when a shard is stuck. A message that
+//! does not fit the control thread's mailbox is kept and sent later. Only a status report is
+//! dropped, because the next one replaces it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -48,11 +50,12 @@ use crate::shard::pipeline::leaving::Removed;
 use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
 use crate::time::{Millis, Now};
 
-/// Turns without a sleep at most: timers only move while the thread sleeps.
+/// After this many iterations without a sleep, the loop sleeps for a millisecond. monoio fires
+/// timers only when the thread sleeps, so a busy loop would otherwise starve them.
 const BUSY_TURNS: u32 = 64;
-/// Time between two snapshots.
+/// The time between two status reports.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
-/// When a message that did not fit is tried again.
+/// How long to wait before sending again when the control thread's mailbox is full.
 const RETRY_SEND: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
 const STOP_GRACE: Duration = Duration::from_secs(2);
@@ -65,17 +68,18 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
     pub cpu: Option<u16>,
     /// Builds the shard's runtime.
     pub runtimes: Runtimes,
-    /// `[clusters]`.
+    /// The configured clusters, by their key in `[clusters]`.
     pub clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
-    /// Where state files go.
+    /// The directory of the state files.
     pub state_dir: Arc<StateDir>,
-    /// Injected file errors, none in production.
+    /// Errors that tests inject into saves. There are none in production.
     pub faults: FileFaults,
     /// Resolves host names.
     pub resolver: ResolverThread,
     /// An in-process broker that replaces every cluster. With `None`, clusters are dialled.
     pub inside: Option<MakeBroker>,
-    /// Commands of the control thread, and the socket that signals them.
+    /// The mailbox for commands of the control thread, and the socket that becomes readable when
+    /// one arrives.
     pub inbox: (Inbox<In>, UnixStream),
     /// Messages to the control thread, each with the shard's number.
     pub post: ChannelSender<(u16, Out)>,
@@ -150,32 +154,38 @@ struct Shard<D, Out> {
     faults: FileFaults,
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
-    /// Creates the in-process `brokers` that replace clusters, if any do.
+    /// In a benchmark, creates the in-process brokers that replace the clusters.
     inside: Option<MakeBroker>,
     brokers: HashMap<Arc<str>, in_process::Shared>,
     conns: HashMap<ConnId, Peer>,
-    /// By cluster.
+    /// For each cluster, what its connections remember across reconnects: the protocol version and
+    /// open sessions.
     memories: HashMap<Arc<str>, Memory>,
     pg_conns: HashMap<PgConnId, PgConn>,
-    /// The removed sources whose connections to Postgres are closing.
+    /// Removed sources whose connections to Postgres are still closing. The control thread is told
+    /// when they have closed.
     removed: Vec<Removed>,
+    /// The number of saves that are being written.
     saving: Rc<Cell<u32>>,
-    /// The latest save of a shared source has failed. That stops nothing, because etcd has it.
+    /// The local copy of a group's state could not be written at the latest save. That is logged
+    /// once and stops nothing, because etcd has the state.
     is_cache_failing: Rc<Cell<bool>>,
     spills: Spills,
     workers: HashMap<FeedId, WorkerHandle>,
     fence: Fence,
-    /// The mailbox may hold commands.
+    /// The mailbox has woken the thread, and has not been emptied since.
     has_mail: Rc<Cell<bool>>,
     sender: ChannelSender<(u16, Out)>,
+    /// Messages for the control thread that are not in its mailbox yet.
     outbox: VecDeque<Out>,
     /// The inputs of the current step.
     batch: Vec<Input>,
     turns: u64,
     busy_turns: u32,
+    /// The longest iteration of the loop since the previous status report.
     longest: Duration,
     snapshot_at: Millis,
-    /// When the usage was measured last, and the thread's CPU time then.
+    /// When the CPU usage was last measured, and the thread's CPU time at that moment.
     measured: (Millis, Duration),
 }
 
@@ -243,12 +253,14 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             self.longest = self.longest.max(began.elapsed());
             self.sleep(wake).await;
         }
-        // From now on a worker learns at once that its event has no reader.
+        // With the mailbox closed, a worker's next send fails at once, so that the worker does not
+        // wait for an answer.
         drop(inbox);
         self.end().await;
     }
 
-    /// Queues the mailbox's inputs. The driver's own commands, such as the lease, apply at once.
+    /// Moves the commands in the mailbox to the input queue. Commands for the driver itself, such
+    /// as a renewed lease, take effect at once. Returns `Break` if the shard is to stop.
     fn read_mail(&mut self, inbox: &Inbox<impl Into<ShardCommand>>) -> ControlFlow<()> {
         inbox.clear_bell();
         for _ in 0..STEP_INPUTS {
@@ -282,11 +294,13 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         ControlFlow::Continue(())
     }
 
-    /// Performs one step without waiting.
+    /// Runs one step of the pipeline and starts its outputs. Returns when the pipeline wants to run
+    /// again.
     fn turn(&mut self) -> Wake {
         let now = self.clock.now();
         self.batch.extend(self.fence.poll(now.mono).map(Input::Fence));
-        // A feed that leaves reports once more, so that its stops are saved.
+        // Report the status of feeds that are about to be removed. The control thread learns from
+        // the report which of them have stopped, and saves that.
         if self.take_inputs() {
             self.publish(now);
         }
@@ -304,7 +318,8 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         wake
     }
 
-    /// Fills the batch, and drops the connections whose end is in it. True if it removes feeds.
+    /// Takes the inputs for one step from the queue, and forgets the connections whose end they
+    /// report. Returns true if an input removes a feed or a source.
     fn take_inputs(&mut self) -> bool {
         self.events.take_inputs(&mut self.batch);
         let mut removes = false;
@@ -409,6 +424,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
     }
 
+    /// Writes a state file in a task of its own, which queues [`Input::Persisted`] when it ends.
     fn save(&mut self, source: SourceKey, generation: u64, image: Vec<u8>) {
         let save = self.state_dir.begin(&source, self.number, image);
         let (dir, faults) = (self.state_dir.clone(), self.faults.clone());
@@ -431,7 +447,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         });
     }
 
-    /// Sends to the control thread what its mailbox takes.
+    /// Sends queued messages to the control thread until its mailbox is full.
     fn flush_outbox(&mut self) {
         while let Some(message) = self.outbox.pop_front() {
             if let Err((_, message)) = self.sender.send((self.number, message)) {
@@ -440,6 +456,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         }
     }
 
+    /// Sends a status report to the control thread.
     fn publish(&mut self, now: Now) {
         self.snapshot_at = now.mono + SNAPSHOT_INTERVAL;
         let snapshot = ShardSnapshot {
@@ -506,11 +523,12 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
         .await;
     }
 
-    /// Publishes a last snapshot, closes every connection, and waits a limited time for the
+    /// Sends a last status report, closes every connection, and waits a limited time for the
     /// connections and saves to end.
     async fn end(mut self) {
         self.publish(self.clock.now());
-        // Lost connections have left sessions, which new ones bind and log out.
+        // A session of server 0.10 outlives a lost connection. Dial once for each such session, so
+        // that closing the new connection logs it out.
         let left = self.memories.iter().flat_map(|(key, it)| vec![key.clone(); it.sessions()]);
         for (cluster, conn) in left.collect::<Vec<_>>().iter().zip((0..=u32::MAX).rev()) {
             self.connect(ConnId(conn), cluster, None);

@@ -1,4 +1,4 @@
-//! A stream socket: connected without blocking, aborted with a reset, never leaked.
+//! Connects, aborts and closes stream sockets without blocking and without leaking a descriptor.
 //!
 //! A read, write or connect in flight is not dropped; it is made to fail. [`abort`] resets the
 //! connection under it, on io_uring and on epoll, and the operation ends by itself. Only then is

@@ -1,4 +1,5 @@
-//! Spill files, which hold a capture's uncommitted transactions.
+//! Spill files. Postgres can stream a large transaction before it commits, and a capture keeps the
+//! changes in such a file until it knows whether to deliver them.
 //!
 //! ```text
 //! <state_dir>/<feed>.<xid>.spill   0600, never read after a restart

@@ -1,5 +1,5 @@
-//! A connected byte stream to an Iggy node: a [`Transport`], with a gateway's packing on top of it
-//! if the node is behind one.
+//! A connected byte stream to an Iggy node. It is a [`Transport`], which is TCP or TLS. If the node
+//! is behind a gateway, the bytes are also *packed*: compressed in blocks.
 //!
 //! Either way the caller reads and writes the bytes of Iggy's protocol. A write through a gateway
 //! takes about one block, so that a long request is on the link while its rest is being packed.
@@ -19,7 +19,7 @@ use super::tls::Session;
 use super::transport::{Transport, bytes_of, copy_into, parts_of};
 use crate::gateway::codec::Direction;
 
-/// The stream, or with another `S` one direction of it.
+/// A stream to an Iggy node. With half of a socket as `S`, it is one direction of that stream.
 pub(crate) struct Stream<S = TcpStream> {
     transport: Transport<S>,
     replies: Option<Box<Unpacked>>,
@@ -31,39 +31,41 @@ pub(super) type Reading<'a> = Stream<&'a mut TcpOwnedReadHalf>;
 /// The writing direction of a [`Stream`].
 pub(super) type Writing<'a> = Stream<&'a mut TcpOwnedWriteHalf>;
 
-/// The replies that come from a gateway.
+/// Unpacks the blocks of replies that a gateway sends.
 struct Unpacked {
     blocks: BlockReader,
-    /// The original bytes of the current block, and how many of them the caller has.
+    /// The unpacked bytes of the current block. The caller has read the first `taken` of them.
     bytes: Vec<u8>,
     taken: usize,
 }
 
 impl Stream {
-    /// A stream that is plain until its transport shakes hands.
+    /// Wraps a connected socket. The stream is unencrypted until the caller starts TLS on its
+    /// transport.
     pub fn new(socket: TcpStream) -> Stream {
         Stream::resume(socket, None)
     }
 
-    /// A stream that continues what was begun on `socket`, with this session or in plain.
+    /// Wraps a socket on which a TLS `session` is already established, or a plain one with `None`.
     pub fn resume(socket: TcpStream, session: Option<Session>) -> Stream {
         Stream { transport: Transport::new(socket, session), replies: None, requests: None }
     }
 
-    /// For the handshakes that come before Iggy's protocol.
+    /// Gives access to the transport, for the handshakes of TLS and of a gateway.
     pub(super) fn transport(&mut self) -> &mut Transport {
         &mut self.transport
     }
 
-    /// A gateway has accepted the connection, whose socket is `fd`.
+    /// Packs everything from now on, because a gateway has accepted the connection. `fd` is the
+    /// stream's socket.
     pub(super) fn begin_packing(&mut self, fd: RawFd) {
         let replies = Unpacked { blocks: BlockReader::new(), bytes: Vec::new(), taken: 0 };
         self.replies = Some(Box::new(replies));
         self.requests = Some(Box::new(BlockWriter::new(Direction::Requests, fd)));
     }
 
-    /// Has `listener` called whenever bytes arrive from a gateway. A read returns them only when
-    /// their block is complete.
+    /// Calls `listener` whenever bytes arrive from a gateway. A read returns nothing until a whole
+    /// block is there, which on a slow link would look like a silent server.
     pub(super) fn on_arrival(&mut self, listener: impl Fn() + 'static) {
         if let Some(replies) = &mut self.replies {
             replies.blocks.on_arrival(listener);
@@ -88,7 +90,7 @@ impl Stream {
         running.await;
     }
 
-    /// Closes a stream that is not run.
+    /// Closes a stream for which [`Stream::run`] was never called.
     pub(super) fn close<E: Clone>(self, task: &ConnTask<E>) {
         self.transport.close(task);
     }
@@ -101,7 +103,7 @@ impl Unpacked {
         buffer: &mut impl IoBufMut,
     ) -> io::Result<usize> {
         while self.taken == self.bytes.len() {
-            // A connection that waits holds no unpacked block.
+            // Free the old block before waiting, so that an idle connection holds no buffer.
             self.bytes = Vec::new();
             self.taken = 0;
             let Some(bytes) = self.blocks.next(transport, || usize::MAX).await? else {

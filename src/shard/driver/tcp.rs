@@ -1,4 +1,5 @@
-//! The kernel's counters of a TCP socket, and its settings for a long path.
+//! Reads the kernel's counters of a TCP socket, and sets the congestion control and the send buffer
+//! that a link with a long round trip needs.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The reader and the writer of an open socket to Iggy ([`duplex`]).
 //!
-//! The reader shows each header to the client, which compares the announced length with the
-//! request's reply limit. The body is read into one buffer of exactly that size ([`Intake`]). The
-//! body of an unexpected reply is discarded in small pieces. A mirror's long replies are verified
-//! piece by piece, while each is still in the CPU's cache.
+//! The reader passes each header to the client, which compares the announced length with the
+//! request's reply limit. The body is then read into one buffer of exactly that size ([`Intake`]).
+//! The body of an unexpected reply is discarded in small pieces. A mirror's large poll replies are
+//! verified piece by piece, while each piece is still in the CPU's cache.
 
 use std::io;
 use std::ops::Range;
@@ -23,7 +23,7 @@ use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::Body;
 use crate::shard::event::ConnFailure;
 
-/// Runs the socket to its end and closes it.
+/// Reads and writes until the socket fails or is reset, and then closes it.
 pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, intake: Intake) {
     stream
         .run(
@@ -90,7 +90,9 @@ async fn read_one(
     Ok(())
 }
 
-/// Reads a body that ends with `records`. A scan that fails is left for the feed to repeat.
+/// Reads the body of a poll reply, and verifies the records in the byte range `records` as they
+/// arrive. If a record is invalid, no scan is returned: the feed then scans the reply itself and
+/// reports the error.
 async fn read_scanned(
     stream: &mut impl AsyncReadRent,
     intake: &mut Intake,
@@ -147,7 +149,7 @@ pub(crate) async fn write_frame(
     Ok(())
 }
 
-/// One write of the remainder of `batch`; never zero bytes.
+/// Writes as much of `batch` as the socket takes in one call. Writing nothing counts as an error.
 async fn write_some(
     stream: &mut impl AsyncWriteRent,
     mut batch: WriteBatch,

@@ -1,4 +1,4 @@
-//! The bytes of a connected socket, plain or through TLS.
+//! Reads and writes a connected socket, either directly or through TLS.
 //!
 //! A plain transport hands each buffer to the socket as it is. With TLS it decrypts one record at a
 //! time into the caller's buffer, and holds at most [`PIECE`] bytes of ciphertext each way.

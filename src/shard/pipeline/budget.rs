@@ -1,5 +1,8 @@
-//! A shard's budget of buffer bytes. They are reserved before a poll, reduced to what arrived, and
-//! returned when the last record of a reply is acked.
+//! The buffer memory of a shard, and how it is divided among the feeds.
+//!
+//! A feed reserves the largest reply that it will accept before it polls. When the reply arrives,
+//! the reservation shrinks to the reply's real size, and it is released when the destination has
+//! acked the reply's last message. The memory has four parts:
 //!
 //! ```text
 //! polls  ≤ limit − SHARD_RESERVE   shares, and a pool for feeds whose destination moves
@@ -7,8 +10,9 @@
 //! slot   ≤ LARGE_SLOT, outside     one message at a time, of one feed of the whole daemon
 //! ```
 //!
-//! A feed returns the bytes that a request can fill only when that request has ended. Feeds
-//! without room wait in the [`FairQueue`], and later requests leave their bytes free.
+//! A feed must keep the bytes of a request in flight until that request has ended, because the
+//! reply can still arrive. Feeds that find no room wait in the [`FairQueue`], and later requests
+//! leave room for them.
 
 use std::collections::VecDeque;
 
@@ -18,7 +22,8 @@ use super::reserve::Reserve;
 pub use crate::compat::paths::shard_pipeline_budget::*;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 
-/// Bytes of the daemon-wide slot: one message that fills a frame.
+/// The bytes that the holder of the oversize permit may buffer beyond the shard's limit. They
+/// suffice for the largest message that Iggy accepts.
 pub const LARGE_SLOT: u64 = 64 * 1024 * 1024 + 64 * 1024;
 
 /// The memory accounting of one shard.
@@ -26,34 +31,39 @@ pub const LARGE_SLOT: u64 = 64 * 1024 * 1024 + 64 * 1024;
 pub struct Budget {
     limit: u64,
     feeds: u64,
-    /// The size of the pool for this many feeds.
+    /// The size of the common pool, which is what remains after every feed's guaranteed share.
     pool: u64,
+    /// The bytes that feeds hold beyond their shares, and so have taken from the pool.
     pooled: u64,
+    /// The bytes that all feeds hold for polls, from their shares and from the pool.
     polled: u64,
+    /// The bytes that are counted for an oversize permit: zero or [`LARGE_SLOT`].
     slots: u64,
     freed: bool,
-    /// The bytes that polls can never take.
+    /// The memory for the replies to lookups, which polls can never take.
     pub reserve: Reserve,
-    /// The feeds that wait for a large poll.
+    /// The feeds that could make a small poll, but wait until they can make a large one.
     pub(super) wait_queue: BufferWaitQueue,
-    /// The feeds that cannot read at all.
+    /// The feeds that have no room for any poll.
     pub(super) fair_queue: FairQueue,
 }
 
 /// The bytes that one feed holds for its polls.
 #[derive(Debug, Default)]
 pub struct Reservation {
+    /// The bytes for the reply to the poll in flight.
     reserved: u64,
+    /// For each buffered reply, the offset after its last message and its size in bytes.
     chunks: VecDeque<(u64, u64)>,
     chunk_bytes: u64,
-    /// For ranges that are read ahead, in flight or arrived.
+    /// The bytes for polls that read ahead, whether they are in flight or have arrived.
     ahead: u64,
-    /// With the daemon-wide slot, how many of the bytes are in it.
+    /// While the feed holds the oversize permit: the most of its bytes that the permit covers.
     slot: Option<u64>,
     counted: Counted,
 }
 
-/// The part of a reservation that the budget has booked.
+/// What one feed's reservation contributed to the totals of the [`Budget`] at its last update.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counted {
     polled: u64,
@@ -62,7 +72,8 @@ struct Counted {
 }
 
 impl Budget {
-    /// `limit`: this shard's part of `max_buffered_bytes`, the reserve included.
+    /// Creates a budget of `limit` bytes. That is this shard's part of `max_buffered_bytes`, and
+    /// includes the reserve.
     pub fn new(limit: u64) -> Budget {
         let (reserve, wait_queue, fair_queue) = Default::default();
         Budget {
@@ -79,46 +90,52 @@ impl Budget {
         }
     }
 
-    /// Sets a share aside for one more feed.
+    /// Takes the guaranteed share of one more feed out of the common pool.
     pub fn add_feed(&mut self) {
         self.feeds += 1;
         self.pool = budget::common_pool(self.limit, self.feeds);
     }
 
-    /// A feed that holds nothing has left. Its share returns to the pool.
+    /// Returns the share of a removed feed to the common pool. The feed must hold no memory.
     pub(super) fn remove_feed(&mut self) {
         self.feeds -= 1;
         self.pool = budget::common_pool(self.limit, self.feeds);
         self.freed = true;
     }
 
-    /// Bytes reserved, buffered or lent. The daemon-wide slot can take this above the limit.
+    /// The bytes that are reserved, buffered or lent. An oversize permit can take this above the
+    /// limit.
     pub fn held(&self) -> u64 {
         self.polled + self.slots + self.reserve.lent()
     }
 
-    /// The bound.
+    /// The size of the budget, in bytes.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// True once after poll memory was released, so that waiting feeds can retry.
+    /// Whether memory has been released since the previous call, so that waiting feeds should
+    /// retry.
     pub fn take_freed(&mut self) -> bool {
         std::mem::take(&mut self.freed)
     }
 
-    /// The bytes that a feed could reserve now. `moving` means that its destination acked recently
-    /// or has no send outstanding.
+    /// The bytes that a feed could reserve now.
+    ///
+    /// `moving` means that the feed's destination has acked recently, or has no send outstanding. A
+    /// feed whose destination is stuck gets only its own share, so that it cannot exhaust the
+    /// common pool.
     pub fn available(&self, reservation: &Reservation, moving: bool) -> u64 {
         let share = FEED_SHARE.saturating_sub(reservation.drawn());
         let ahead = self.fair_queue.ahead();
         let left = self.pool.saturating_sub(self.pooled + ahead.pool);
         let bytes = if moving { share + left } else { share };
-        // A feed that came late, or one of many, finds a share once others have returned theirs.
+        // The shares may add up to more than the limit, if a feed was added while the pool was in
+        // use or if there are very many feeds. Then a feed has to wait even for its share.
         bytes.min(self.poll_limit().saturating_sub(self.polled + ahead.share))
     }
 
-    /// The feed whose turn it is waits for `bytes` that it could not reserve.
+    /// Queues the feed whose turn it is for `bytes` that it could not reserve.
     pub(crate) fn wait_for(&mut self, reservation: &Reservation, bytes: u64) {
         let share = bytes.min(FEED_SHARE.saturating_sub(reservation.drawn()));
         self.fair_queue.wait(Claim { share, pool: bytes - share });
@@ -134,12 +151,13 @@ impl Budget {
         budget::shares(self.limit, self.feeds) / self.feeds.max(1)
     }
 
-    /// The most any feed of this shard can ever reserve without the large slot.
+    /// The most bytes that one feed can ever reserve without the oversize permit.
     pub fn ceiling(&self) -> u64 {
         FEED_SHARE + self.pool
     }
 
-    /// Reserves; false when it does not fit.
+    /// Reserves `bytes` for a poll, and returns false if they are not available. See
+    /// [`Budget::available`] for `moving`.
     pub fn reserve(&mut self, reservation: &mut Reservation, bytes: u64, moving: bool) -> bool {
         if bytes > self.available(reservation, moving) {
             return false;
@@ -150,8 +168,8 @@ impl Budget {
         true
     }
 
-    /// Records an arrived reply, whose `bytes` stay reserved until upstream offset `until` is
-    /// acked.
+    /// Replaces the reservation for a poll by the real size of its reply. Those `bytes` stay
+    /// reserved until everything below the upstream offset `until` is acked.
     pub fn arrived(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
         reservation.reserved = 0;
         if bytes > 0 {
@@ -161,12 +179,13 @@ impl Budget {
         self.settle(reservation);
     }
 
-    /// Whether a feed may read `bytes` ahead. That leaves a part of the pool to ordinary polls.
+    /// Whether a feed may reserve `bytes` to read ahead. Reading ahead is optional, so it yields to
+    /// waiting feeds and leaves an eighth of the pool to ordinary polls.
     pub(crate) fn has_room_ahead(&self, reservation: &Reservation, bytes: u64) -> bool {
         !self.is_contended() && bytes + self.pool / 8 <= self.available(reservation, true)
     }
 
-    /// Reserves what [`Budget::has_room_ahead`] has allowed.
+    /// Reserves `bytes` to read ahead. The caller must have checked [`Budget::has_room_ahead`].
     pub(crate) fn reserve_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
         reservation.ahead += bytes;
         self.settle(reservation);
@@ -177,14 +196,16 @@ impl Budget {
         self.settle(reservation);
     }
 
-    /// Bytes that were read ahead now stay reserved until upstream offset `until` is acked.
+    /// A reply that was read ahead has become the feed's next reply. Its `bytes` stay reserved
+    /// until everything below the upstream offset `until` is acked.
     pub(crate) fn joined(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
         reservation.chunks.push_back((until, bytes));
         reservation.chunk_bytes += bytes;
         self.release_ahead(reservation, bytes);
     }
 
-    /// Everything below `position` is acked.
+    /// Releases the replies whose messages all lie below `position`, up to which the destination
+    /// has acked.
     pub fn acked(&mut self, reservation: &mut Reservation, position: u64) {
         while reservation.chunks.front().is_some_and(|(until, _)| *until <= position) {
             let (_, bytes) = reservation.chunks.pop_front().unwrap_or_default();
@@ -193,9 +214,12 @@ impl Budget {
         self.settle(reservation);
     }
 
-    /// The feed now keeps `bytes`, of which `large` belong to the message in the daemon-wide slot,
-    /// and a read in flight can still bring `asked`. An encoded row may exceed the limit. Other
-    /// feeds then have only their shares until it is gone.
+    /// Sets the reservation of a routed feed to what the feed really holds.
+    ///
+    /// The feed buffers `bytes`, of which `large` belong to the message that the oversize permit
+    /// covers. A read in flight can bring `asked` more. Encoding can make a row larger than what
+    /// was reserved for it. The feed is then charged at most the whole pool, and the other feeds
+    /// have only their shares until the row is sent.
     pub fn keep(&mut self, reservation: &mut Reservation, asked: u64, bytes: u64, large: u64) {
         let large = if reservation.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
         reservation.slot = reservation.slot.map(|_| large);
@@ -210,7 +234,7 @@ impl Budget {
         self.settle(reservation);
     }
 
-    /// The feed dropped its reservation and everything it buffered.
+    /// Releases all bytes of a feed that has dropped its buffers.
     pub fn release(&mut self, reservation: &mut Reservation) {
         (reservation.reserved, reservation.ahead) = (0, 0);
         reservation.chunks.clear();
@@ -218,8 +242,8 @@ impl Budget {
         self.settle(reservation);
     }
 
-    /// Books the daemon-wide slot for a feed, or returns it with `None`. `part` is the most bytes
-    /// of the feed that are in the slot, `u64::MAX` for all.
+    /// Records that a feed holds the oversize permit, or with `None` that it has returned it.
+    /// `part` is the most of the feed's bytes that the permit covers, and `u64::MAX` covers all.
     pub fn hold_slot(&mut self, reservation: &mut Reservation, part: Option<u64>) {
         reservation.slot = part;
         self.settle(reservation);
@@ -229,7 +253,7 @@ impl Budget {
         self.limit.saturating_sub(SHARD_RESERVE)
     }
 
-    /// Updates the totals to match the feed's reservation.
+    /// Updates the shard's totals after a change of one feed's reservation, and checks the limits.
     fn settle(&mut self, reservation: &mut Reservation) {
         let known = reservation.counted;
         let now = reservation.count();
@@ -258,12 +282,12 @@ impl Reservation {
         self.reserved
     }
 
-    /// Bytes held.
+    /// All bytes that the feed has reserved or buffered.
     pub fn total(&self) -> u64 {
         self.reserved + self.chunk_bytes + self.ahead
     }
 
-    /// Replies buffered and not yet fully acked.
+    /// The number of buffered replies that still have unacked messages.
     pub fn replies(&self) -> usize {
         self.chunks.len()
     }
@@ -274,7 +298,8 @@ impl Reservation {
         Counted { polled, pooled: polled.saturating_sub(FEED_SHARE), slot }
     }
 
-    /// The bytes outside the daemon-wide slot.
+    /// The feed's bytes that count against the shard's limit, because no oversize permit covers
+    /// them.
     fn drawn(&self) -> u64 {
         self.total().saturating_sub(self.slot.unwrap_or(0))
     }

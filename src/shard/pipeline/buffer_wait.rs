@@ -1,10 +1,14 @@
-//! The queue in which mirror feeds wait for a large poll.
+//! The queue in which mirror feeds with a backlog wait until they can make one large poll.
 //!
-//! A feed that cannot reserve a poll at all waits in the fair queue. A feed with a large backlog
-//! could poll within its own share, but a thousand small polls each cost a request and a cut
-//! record, and their bytes leave the CPU caches before they are sent. It therefore waits in
-//! [`BufferWaitQueue`] for a large poll. No feed waits there for long, or for a pool that stalled
-//! feeds hold, or with a long round trip, where the bytes in flight determine the rate.
+//! With many feeds on a shard, each could poll within its small share of the memory. That is slow,
+//! because every poll costs a request and splits a record, and its bytes have left the CPU's caches
+//! by the time they are sent. Feeds with a large backlog therefore take turns in using the common
+//! pool.
+//!
+//! Waiting must not cost more than it saves. A feed waits for at most [`LONGEST_WAIT`], the queue
+//! is suspended if stalled feeds hold the pool, and no feed queues on a distant link, where
+//! throughput depends on the bytes in flight. A feed without room for any poll waits in
+//! `fair_queue` instead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,25 +19,29 @@ use crate::config::budget::FEED_SHARE;
 use crate::shard::event::{ConnId, Wake};
 use crate::time::Millis;
 
-/// A backlog up to this size is read sooner in a few small polls.
+/// A feed whose backlog has at most this many bytes does not queue, because a few small polls read
+/// it sooner.
 const BURST: u64 = 4 * FEED_SHARE;
-/// The pool must have room for this many large replies.
+/// A large poll is limited so that the pool has room for this many at once.
 const AT_ONCE: u64 = 8;
-/// After waiting this long, a feed polls with the room that it has, or asks for the large slot.
+/// After waiting this long, a feed polls with the room that it has. If it has none, it asks for the
+/// oversize permit.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-/// The wait queue is dissolved if no feed obtains a buffer within this time.
+/// The queue is emptied and suspended if no feed in it obtains a buffer within this time.
 const STANDSTILL: Duration = Duration::from_millis(100);
-/// A dissolved queue does not form again for this long.
+/// How long a suspended queue accepts no feeds.
 const DISSOLVED_FOR: Duration = Duration::from_secs(2);
 
 /// The feeds of a shard that wait for a large poll.
 #[derive(Debug, Default)]
 pub(crate) struct BufferWaitQueue {
-    /// Each feed with the time it joined. An entry is stale if the feed reports another time.
+    /// Each feed with the time at which it joined. A feed that has left and joined again has
+    /// another time, which marks its old entry as stale.
     feeds: VecDeque<(FeedId, Millis)>,
-    /// The source of these feeds. Other sources do not queue: their destination may be faster.
+    /// The source of the queued feeds. Feeds of other sources do not queue behind them, because
+    /// their destination may be faster.
     source: SourceKey,
-    /// When the queue formed or last obtained a buffer.
+    /// When the first feed joined, or when a feed last obtained its buffer.
     moved_at: Millis,
     dissolved_until: Millis,
 }
@@ -47,7 +55,8 @@ impl BufferWaitQueue {
         self.feeds.front().map(|(feed, _)| *feed)
     }
 
-    /// The front feed has had its turn. Returns false if the queue cannot move on.
+    /// Call this after the turn of the first feed, with that feed's state. Returns false if the
+    /// feed is still waiting, so that the feeds behind it must wait too.
     pub(super) fn advance(&mut self, now: Millis, front: Option<&BufferWait>) -> bool {
         let since = front.filter(|wait| wait.is_queued).and_then(|wait| wait.queued_since);
         if self.feeds.front().map(|(_, since)| *since) != since {
@@ -61,7 +70,8 @@ impl BufferWaitQueue {
     }
 }
 
-/// What one feed waited for in its latest turn.
+/// Whether one feed has waited for memory in its latest turn, and since when. A *starved* feed had
+/// no room for any poll. A *queued* feed chose to wait for a large one.
 #[derive(Debug, Default)]
 pub(crate) struct BufferWait {
     is_starved: bool,
@@ -71,14 +81,16 @@ pub(crate) struct BufferWait {
 }
 
 impl BufferWait {
-    /// A feed keeps its place in the queue only by queueing up in every turn.
+    /// Starts a turn. A feed keeps its position in the queue only if it asks to wait again in every
+    /// turn.
     pub fn begin_turn(&mut self) {
         self.queued_since.take_if(|_| !self.is_queued);
         self.starved_since.take_if(|_| !self.is_starved);
         (self.is_starved, self.is_queued) = (false, false);
     }
 
-    /// The feed cannot reserve a poll. Returns whether that has lasted too long.
+    /// Records that the feed has no room for any poll. Returns true once that has lasted for
+    /// [`LONGEST_WAIT`].
     pub fn starve(&mut self, now: Millis) -> bool {
         self.is_starved = true;
         now.since(*self.starved_since.get_or_insert(now)) >= LONGEST_WAIT
@@ -93,8 +105,8 @@ impl BufferWait {
         self.is_starved
     }
 
-    /// Returns true if the feed is to wait for a poll of `size` bytes of its `backlog`, instead of
-    /// polling `room` bytes.
+    /// Decides whether the feed waits for a large poll. If this returns false, the feed polls at
+    /// once with the memory that is available.
     pub fn queue_up(
         &mut self,
         ctx: &mut Ctx<'_>,

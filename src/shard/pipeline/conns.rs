@@ -1,8 +1,12 @@
-//! A shard's connection slots, with their state and back-off, and the requests in flight.
+//! The connections of a shard to Iggy clusters, and the requests that are in flight on them.
 //!
-//! A slot leads to the first configured address that answers, or to one named node. A feed *uses* a
-//! slot for its work, or *visits* one to query another node. A slot without users or visitors is
-//! closed and can be reused for another node. A *pooled* slot stays open for a time without them.
+//! A *slot* stands for one connection across its reconnects, and is identified by a [`ConnId`]. It
+//! leads either to one named node, or to the first configured address that answers. A slot that
+//! goes down is dialled again after a back-off, for as long as it is wanted:
+//!
+//! A feed *uses* a slot for its polls or its sends, and *visits* one to ask another node a
+//! question. A *pooled* slot serves polls that read ahead, and stays open for a while when no feed
+//! needs it. Any other slot is closed, and may later be reused for another node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,33 +28,35 @@ use crate::time::{Millis, Now};
 /// The most upstream connections that the feeds of one source use on one shard, apart from pooled
 /// ones. There are several because the server answers the polls of a connection one at a time.
 pub const UPSTREAM_CONNECTIONS: usize = 4;
-/// The most connections of one source to one destination node on one shard. There are several
-/// because all feeds of a lost connection must resume.
+/// The most connections of one source to one destination node on one shard. Every feed on a lost
+/// connection has to find its position again, so spreading the feeds limits that work.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
 
-/// The most partitions of one topic whose lookup is certain to fit [`TOPIC_REPLY`].
+/// The reply to a topic lookup fits [`TOPIC_REPLY`] if the topic has at most this many partitions.
 pub(crate) const MAX_PARTITIONS: u64 = 4096;
-/// Reply limit of a topic lookup. A partition's row has 40 bytes on 0.9, and on 0.10 it has 66 and
-/// two for each replica. The rest is for the topic's name and options.
+/// The largest reply to accept for a topic lookup, in bytes. Each partition takes 40 bytes on
+/// server 0.9, and 66 plus two for each replica on 0.10. The rest is room for the topic's name and
+/// options.
 pub(crate) const TOPIC_REPLY: u64 = MAX_PARTITIONS * 96;
 
-/// Reply limit of a ping. It leaves room for the text of a refusal.
+/// The largest reply to accept for a ping, in bytes. It leaves room for the text of an error.
 const PING_REPLY: u32 = 4096;
 
-/// The request for a topic's identity and partitions.
+/// Builds the request for a topic's creation time and partitions.
 pub(crate) fn look_up(topic: &TopicName) -> Request {
     Request::Topic { stream: topic.stream.clone(), topic: topic.topic.clone() }
 }
 
-/// Which end of a mirror.
+/// The direction in which a connection carries messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
-    /// Polls.
+    /// The cluster that messages are read from.
     Upstream,
-    /// Sends.
+    /// The cluster that messages are written to.
     Downstream,
 }
 
+/// The state of a slot. `proven` means that a request has succeeded since the login.
 #[derive(Debug)]
 enum State {
     Down { dial_at: Millis },
@@ -59,36 +65,36 @@ enum State {
     Closing { proven: bool },
 }
 
-/// A feed's request for a slot.
+/// Describes the connection that a feed needs.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnOptions<'a> {
-    /// The feed.
+    /// The feed that needs the connection.
     pub feed: FeedId,
-    /// Its source.
+    /// The feed's source. Sources never share a connection.
     pub source: &'a SourceKey,
-    /// The side of the mirror.
+    /// Whether the feed reads or writes over the connection.
     pub side: Side,
-    /// The cluster on that side.
+    /// The cluster to connect to.
     pub cluster: &'a Arc<ClusterPlan>,
-    /// One node of it; `None`: whichever configured address answers first.
+    /// The node to connect to, or `None` for the first configured address that answers.
     pub node: Option<&'a Arc<str>>,
 }
 
 /// Whether a slot can take requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Logged in.
+    /// The connection is logged in.
     Up,
-    /// Being dialled, or about to be.
+    /// The connection is being dialled, or is about to be.
     Soon,
-    /// The last dial failed and the next one is not due.
+    /// The last dial failed with this error, and the next one is not due yet.
     Failed(String),
 }
 
-/// One slot.
+/// One connection to Iggy across its reconnects, with the feeds that depend on it.
 #[derive(Debug)]
 pub struct Slot {
-    /// Empty once the source has been removed.
+    /// The source that owns the slot. It is empty once that source has been removed.
     source: SourceKey,
     side: Side,
     cluster: Arc<ClusterPlan>,
@@ -99,30 +105,30 @@ pub struct Slot {
     pub feeds: Vec<FeedId>,
     /// Feeds that send queries here but are assigned to another slot.
     pub visitors: Vec<FeedId>,
-    /// Until when a pooled slot stays open.
+    /// For a pooled slot, the time until which it stays open without a feed.
     pooled_until: Option<Millis>,
-    /// Requests without a reply.
+    /// The number of requests that await their reply.
     pub(crate) in_flight: u32,
-    /// Why it is down, if it failed since it was last up.
+    /// Why the connection is down, if it has failed since it was last up.
     pub(crate) down_cause: Option<ConnFailure>,
     /// Why the connection is down, if it has failed since it was last up.
     pub failure: Option<ConnError>,
-    /// The peer of the last successful dial.
+    /// The server that the last successful dial reached.
     place: Option<Place>,
     roster: Roster,
     /// Whether the server can report the leader of a partition.
     names_primaries: bool,
-    /// The round trip to its server was seen to be short.
+    /// The round-trip time to this server is known to be short.
     pub is_near: bool,
-    /// Those of the server at its latest login.
+    /// What the server supported at the latest login.
     pub(crate) capabilities: Capabilities,
-    /// The path whose budget its polls or its sends count towards.
+    /// The pacing window in which this connection's polls or sends count as in flight.
     pub(crate) path: PathId,
-    /// What the kernel measured just before the reply that comes next.
+    /// The round-trip time that TCP measured for the request whose reply comes next.
     round_trip: Option<TcpRoundTrip>,
 }
 
-/// Whether the server of a slot has listed the nodes of its cluster.
+/// What is known of the *roster*, which is the server's list of the nodes in its cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum Roster {
     Unasked,
@@ -130,7 +136,7 @@ enum Roster {
     Known(Nodes),
 }
 
-/// All slots and outstanding requests.
+/// All connection slots of a shard, and the requests that await a reply on them.
 #[derive(Debug, Default)]
 pub struct Conns {
     /// The sources that must not send, because the daemon's lease has run out.
@@ -138,9 +144,9 @@ pub struct Conns {
     slots: Vec<Slot>,
     waiting: HashMap<Ticket, (ConnId, waiter::Waiter)>,
     last_ticket: u64,
-    /// Why these requests have not reached their primaries.
+    /// For each request that could not reach its partition's primary, the reason.
     no_primary: BTreeMap<Ticket, ConnFailure>,
-    /// The request that was answered last.
+    /// The ticket of the reply that is being delivered to a feed.
     answered: Option<Ticket>,
     pub(crate) paths: Paths,
     /// The pings of [`Conns::ping_before_poll`] that are in flight.
@@ -148,8 +154,8 @@ pub struct Conns {
 }
 
 impl Conns {
-    /// Assigns a slot to a feed: a new one until the limit for that target is reached, then the one
-    /// with the fewest feeds.
+    /// Assigns a slot to a feed. Each feed gets a slot of its own until the source has the maximum
+    /// number of connections to that node. After that, it shares the slot with the fewest feeds.
     pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let most = match options.side {
             Side::Upstream => UPSTREAM_CONNECTIONS,
@@ -166,7 +172,7 @@ impl Conns {
         conn_of(index)
     }
 
-    /// Gives a feed a slot for queries, reusing one to that target if possible.
+    /// Lends a feed a slot for questions to another node. An existing slot to that node is reused.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
         let index = known.unwrap_or_else(|| self.vacant(&options, now, backoff));
@@ -177,7 +183,7 @@ impl Conns {
         conn_of(index)
     }
 
-    /// Adds a pooled slot.
+    /// Opens a further connection for polls that read ahead. It stays open until `until`.
     pub(crate) fn open_pooled(
         &mut self,
         options: ConnOptions<'_>,
@@ -204,7 +210,8 @@ impl Conns {
         own.filter(move |(_, it)| it.side == side && it.source == *source).map(|it| conn_of(it.0))
     }
 
-    /// An unused slot to that node, else a forgotten one, else a new one.
+    /// Returns the index of a slot without feeds for this target. It prefers an unused slot to the
+    /// same node, then recycles an abandoned slot, and only then adds one.
     fn vacant(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
         let free = |slot: &Slot| {
             slot.leads_to(options) && slot.feeds.is_empty() && slot.pooled_until.is_none()
@@ -251,7 +258,8 @@ impl Conns {
         self.end_visits(feed, out);
     }
 
-    /// Closes every slot of a source, even one that is being dialled. True if all are down.
+    /// Closes every slot of a source, even one that is being dialled. Returns true if all of them
+    /// are already down.
     pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Output>) -> bool {
         let mut are_down = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|it| it.1.source == *source) {
@@ -271,7 +279,8 @@ impl Conns {
         self.fenced = sources;
     }
 
-    /// Frees the slots of a removed source for any other. They are down and have no users.
+    /// Makes the slots of a removed source available to other sources. They must be down and
+    /// without feeds.
     pub(super) fn forget_source(&mut self, source: &SourceKey) {
         for slot in self.slots.iter_mut().filter(|slot| slot.source == *source) {
             (slot.source, slot.state) = (SourceKey::default(), State::Down { dial_at: Millis(0) });
@@ -308,7 +317,7 @@ impl Conns {
         }
     }
 
-    /// Why a node cannot be reached: its last dial failed and the next one is not due.
+    /// Returns the error if every slot to this node has failed to connect and is waiting to retry.
     pub fn unreachable(&self, options: ConnOptions<'_>, now: Millis) -> Option<String> {
         let there = (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&options));
         let mut reaches = there.map(|index| self.reach(conn_of(index), now)).peekable();
@@ -317,7 +326,8 @@ impl Conns {
         reaches.map(failed).collect::<Option<Vec<String>>>()?.pop()
     }
 
-    /// Returns true once per connection. The caller then requests the roster.
+    /// Whether the caller is to request the list of nodes on this connection. Only the first caller
+    /// after each login gets true.
     pub fn takes_roster(&mut self, conn: ConnId) -> bool {
         let slot = &mut self.slots[conn.0 as usize];
         let takes = slot.roster == Roster::Unasked;
@@ -327,7 +337,8 @@ impl Conns {
         takes
     }
 
-    /// Records the server's roster. After `None` it is requested again.
+    /// Records the server's list of nodes. `None` means that the request failed, so that a feed
+    /// will ask again.
     pub fn roster(&mut self, conn: ConnId, roster: Option<&[Node]>) {
         let slot = &mut self.slots[conn.0 as usize];
         slot.roster = match (roster, &slot.place) {
@@ -338,7 +349,8 @@ impl Conns {
         };
     }
 
-    /// Takes the reply to a roster request. After a failure the roster can be requested again.
+    /// Handles the reply to a request for the list of nodes. After a failure, the list can be
+    /// requested again.
     pub(super) fn handle_roster(
         &mut self,
         conn: ConnId,
@@ -349,7 +361,8 @@ impl Conns {
                 self.proven(conn);
                 Ok(nodes)
             }
-            // The server will never tell, so the configured addresses are all that is known.
+            // A permanent refusal, such as a missing permission, will not change. The configured
+            // addresses then have to serve as the list.
             Err(Failure::Refused(code)) if !(ServerError { code }).is_passing() => Ok(Vec::new()),
             Ok(_) => Err(Failure::Malformed("unexpected reply type".into())),
             Err(failure) => Err(failure),
@@ -366,8 +379,9 @@ impl Conns {
         }
     }
 
-    /// Whether a lookup's counters may trail what a poll shows. A node without a copy of a
-    /// partition may never count anything.
+    /// Whether the message counts in a topic lookup may be behind what a poll returns. That happens
+    /// in a cluster of version 0.10, where another node than the primary may answer the lookup. A
+    /// node without a replica of the partition may never count any message.
     pub(crate) fn counters_lag(&self, conn: ConnId) -> bool {
         let is_cluster = self.nodes(conn).is_none_or(Nodes::are_several);
         self.slot(conn).capabilities.polls_primaries && is_cluster
@@ -378,12 +392,12 @@ impl Conns {
         self.slot(conn).names_primaries
     }
 
-    /// The server does not support the query for a primary.
+    /// Records that the server cannot be asked for a partition's primary.
     pub fn no_primaries(&mut self, conn: ConnId) {
         self.slots[conn.0 as usize].names_primaries = false;
     }
 
-    /// Marks the round trip as short, for all slots to the same server.
+    /// Records that the round-trip time to this server is short, on every slot that leads there.
     pub fn near(&mut self, conn: ConnId) {
         if self.slot(conn).is_near {
             return;
@@ -394,17 +408,18 @@ impl Conns {
         }
     }
 
-    /// The slot.
+    /// Returns the slot with this id.
     pub fn slot(&self, conn: ConnId) -> &Slot {
         &self.slots[conn.0 as usize]
     }
 
-    /// Logged in.
+    /// Whether the connection is logged in.
     pub fn is_up(&self, conn: ConnId) -> bool {
         matches!(self.slot(conn).state, State::Up { .. })
     }
 
-    /// Whether a close was commanded and the slot is not down yet.
+    /// Whether the pipeline has asked to close the connection, and the driver has not reported its
+    /// end yet.
     pub fn is_closing(&self, conn: ConnId) -> bool {
         matches!(self.slot(conn).state, State::Closing { .. })
     }
@@ -441,7 +456,7 @@ impl Conns {
         self.slots[conn.0 as usize].capabilities = capabilities;
     }
 
-    /// A slot came up.
+    /// Records that a connection has logged in at `place`.
     pub fn up(&mut self, conn: ConnId, place: Place) {
         let is_there = |slot: &&Slot| {
             matches!(slot.state, State::Up { .. }) && slot.place.as_ref() == Some(&place)
@@ -456,7 +471,8 @@ impl Conns {
         slot.names_primaries = true;
     }
 
-    /// A slot went down. It is dialled again at once only if we closed a working connection.
+    /// Records the end of a connection, and schedules the next dial. The back-off is skipped only
+    /// if we closed the connection ourselves after a request had succeeded on it.
     pub(crate) fn handle_down(
         &mut self,
         conn: ConnId,
@@ -474,7 +490,7 @@ impl Conns {
         slot.pooled_until = None;
     }
 
-    /// Resets the back-off after a successful request.
+    /// Records that a request has succeeded on the connection, which resets its back-off.
     pub fn proven(&mut self, conn: ConnId) {
         let slot = &mut self.slots[conn.0 as usize];
         if let State::Up { proven } = &mut slot.state {
@@ -515,9 +531,11 @@ impl Conns {
         ticket
     }
 
-    /// Sends a ping, whose round trip counts as the delay of the request that follows it. The first
-    /// byte of a large poll comes late also on an idle link, because the server has to read all its
-    /// messages first, and a gateway has to send a whole block.
+    /// Sends a ping just before a poll, so that pacing can measure the network's delay.
+    ///
+    /// The poll itself is unsuitable for that. The first byte of a large reply is late even on an
+    /// idle link, because the server reads all messages first, and a gateway sends only whole
+    /// blocks.
     pub(crate) fn ping_before_poll(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         self.last_ticket += 1;
         let (ticket, timeout) = (Ticket(self.last_ticket), self.slot(conn).cluster.request_timeout);
@@ -526,7 +544,8 @@ impl Conns {
         out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
     }
 
-    /// Takes the reply to such a ping. Returns false for the reply to any other request.
+    /// Handles the reply to a [`Conns::ping_before_poll`], and credits its delay to the poll, which
+    /// has the next ticket. Returns false for the reply to any other request.
     pub(super) fn handle_ping_reply(&mut self, now: Now, ticket: Ticket, is_ok: bool) -> bool {
         let is_ping = self.pings.remove(&ticket);
         if is_ping && is_ok {
@@ -535,8 +554,11 @@ impl Conns {
         is_ping
     }
 
-    /// Notes the delay of a poll, unless the pool is logging in. A server answers nobody while it
-    /// checks a password, and that would look like a queue just when the rate is meant to grow.
+    /// Tells pacing how long the first byte of a poll's reply took.
+    ///
+    /// The sample is dropped while a pooled connection logs in. A server answers nobody while it
+    /// checks a password, and pacing would take that pause for congestion just when it should speed
+    /// up.
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
         if let Some(&(conn, waiter::Waiter { purpose: waiter::Purpose::Poll, .. })) =
             self.waiting.get(&ticket)
@@ -551,7 +573,7 @@ impl Conns {
         self.slots[conn.0 as usize].round_trip = Some(round_trip);
     }
 
-    /// A request has ended, so its bytes no longer count as in flight on its path.
+    /// Tells pacing that a request has ended, so that its bytes no longer count as in flight.
     pub(super) fn end_transfer(&mut self, now: Now, conn: ConnId, ticket: Ticket, is_ok: bool) {
         let slot = &mut self.slots[conn.0 as usize];
         let Some(window) = self.paths.window(slot.path) else { return };
@@ -568,7 +590,7 @@ impl Conns {
         self.answered
     }
 
-    /// The slot and the recipient of this reply.
+    /// Ends the request with this ticket, and returns its slot and the recipient of its reply.
     pub(crate) fn take_waiter(&mut self, ticket: Ticket) -> Option<(ConnId, waiter::Waiter)> {
         if let Some(earlier) = self.answered.replace(ticket) {
             self.no_primary.remove(&earlier);
@@ -580,8 +602,8 @@ impl Conns {
         self.no_primary.insert(ticket, cause);
     }
 
-    /// Why the request that was answered last has not reached its partition's primary. It was
-    /// certainly not executed.
+    /// If the request whose reply is being delivered could not reach its partition's primary,
+    /// returns the reason. Such a request was certainly not executed.
     pub(crate) fn no_primary(&self) -> Option<&ConnFailure> {
         self.no_primary.get(&self.answered?)
     }
@@ -622,12 +644,13 @@ impl Slot {
         &self.source
     }
 
-    /// The slot's target, if it is a specific node.
+    /// The node that the slot must connect to, or `None` if any configured address will do.
     pub fn node(&self) -> Option<&Arc<str>> {
         self.node.as_ref()
     }
 
-    /// That node, unless it is a configured address.
+    /// The slot's node, if its address comes from the cluster's list of nodes and not from the
+    /// configuration. Such an address may lead to another cluster.
     pub fn guest(&self) -> Option<&Arc<str>> {
         let is_configured = |node: &Arc<str>| {
             self.cluster.addresses.iter().any(|address| same_address(address, node))
@@ -649,7 +672,7 @@ impl Slot {
         }
     }
 
-    /// The address and the peer of its latest connection.
+    /// The server that the slot is connected to, or was connected to last.
     pub fn place(&self) -> Option<&Place> {
         self.place.as_ref()
     }
@@ -667,7 +690,9 @@ impl Slot {
         !self.feeds.is_empty() || !self.visitors.is_empty() || self.pooled_until.is_some()
     }
 
-    /// No feed needs its node or its source is gone, and its back-off has expired.
+    /// Whether the slot may be recycled for another node or source: it is down, its back-off has
+    /// expired, no feed wants it, and it either led to one specific node or belonged to a removed
+    /// source.
     fn is_forgotten(&self, now: Millis) -> bool {
         let is_down = matches!(self.state, State::Down { dial_at } if dial_at <= now);
         let is_unused = !self.is_wanted() && self.in_flight == 0;

@@ -1,4 +1,5 @@
-//! What the shard lends to a feed for the length of one call.
+//! The resources of the shard that a feed may use during one call: the time, the output queue, the
+//! connections, the buffer budget, and what it shares with the other feeds of its source.
 
 use super::budget::Budget;
 use super::conns::Conns;
@@ -20,21 +21,22 @@ pub(crate) struct Ctx<'a> {
     pub budget: &'a mut Budget,
     pub lane: &'a mut Lane,
     pub rng: &'a mut fastrand::Rng,
-    /// When a send of this source was acked last.
+    /// When the destination last acked a send of any feed of this source.
     pub acked_at: &'a mut Option<Millis>,
     /// The size limit of this source's mirror sends.
     pub send_limit: &'a mut SendLimit,
-    /// The allowance of this source's polls, if it has `max_bytes_per_second`.
+    /// The token bucket that limits this source's polls, if it has `max_bytes_per_second`.
     pub bucket: &'a mut Bucket,
     /// The topic lookups that this source's feeds share.
     pub lookups: &'a mut Lookups,
     pub read_pool: &'a mut ReadPool,
     pub send_claims: &'a mut SendClaims,
-    /// The feed is to stop in order. Changes only at the start of a turn.
+    /// The feed is to finish its sends, save and stop. This changes only at the start of a turn.
     pub draining: bool,
-    /// The operator has paused the feed's source. Changes only at the start of a turn.
+    /// The operator has paused the feed's source. This changes only at the start of a turn.
     pub paused: bool,
-    /// When the feed needs its next turn. Only read after a turn, and every event leads to one.
+    /// When the feed needs its next turn. The scheduler reads this only after a turn, which is
+    /// enough because a turn follows every event.
     pub wake_at: Option<Millis>,
     /// While a poll reply is delivered, the checksum verification that came with it, if any.
     pub reply_scan: Option<Box<Scanned>>,

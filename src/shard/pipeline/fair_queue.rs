@@ -1,9 +1,10 @@
-//! The feeds of a shard, of both kinds, that could not reserve memory for their next read.
+//! The queue of the feeds, mirror and routed, that could not reserve memory for their next read.
 //!
-//! A feed outside the queue leaves room for every claim in it, and a feed in the queue leaves room
-//! for the first claim. Freed memory therefore accumulates for the feed that has waited longest,
-//! while a small read that fits beside its claim still passes. A feed keeps its place by renewing
-//! its claim in every turn.
+//! Each waiting feed has a *claim*: the bytes that it needs. A feed outside the queue must leave
+//! room for all claims, and a feed in the queue must leave room for the first one. Freed memory
+//! therefore accumulates for the feed that has waited longest, while a small read that fits beside
+//! that claim can still proceed. A feed keeps its position only if it renews its claim in every
+//! turn.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -12,13 +13,15 @@ use crate::batch::FeedId;
 use crate::shard::event::Wake;
 use crate::time::Millis;
 
-/// All waiting feeds retry this often, because freed memory may suit none of the first ones.
+/// How often every waiting feed gets a turn. Freed memory is offered only to the first few, and a
+/// later one may need less than they do.
 const RETRY_ALL: Duration = Duration::from_millis(50);
 
 /// Freed memory is offered to the waiting feeds in order, until this many could not use it.
 const REFUSALS: usize = 8;
 
-/// The bytes that a feed waits for, by where they come from.
+/// The bytes that a feed waits for, split into those from its own share and those from the common
+/// pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Claim {
     pub share: u64,
@@ -27,19 +30,21 @@ pub(super) struct Claim {
 
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
+    /// The waiting feeds and their claims, by position in the queue.
     claims: BTreeMap<u64, (FeedId, Claim)>,
     places: HashMap<FeedId, u64>,
     last_place: u64,
     total: Claim,
     turn: Turn,
-    /// Memory was freed since the latest round of offers began.
+    /// Memory has been freed that was not offered to the waiting feeds yet.
     has_freed: bool,
-    /// During such a round: the place that had the latest offer, and the refusals so far.
+    /// While freed memory is being offered: the queue position of the latest feed that got a turn,
+    /// and how many feeds could not use the memory.
     offer: Option<(u64, usize)>,
     retry_at: Wake,
 }
 
-/// The state of the feed whose turn it is.
+/// What the queue records about the feed whose turn it is.
 #[derive(Debug, Default)]
 struct Turn {
     ahead: Claim,
@@ -89,6 +94,7 @@ impl FairQueue {
         self.turn.was_served = true;
     }
 
+    /// Records that the feed whose turn it is needs these bytes.
     pub fn wait(&mut self, claim: Claim) {
         self.turn.claim = Some(claim);
     }
@@ -106,7 +112,7 @@ impl FairQueue {
         }
     }
 
-    /// When all feeds retry.
+    /// The time at which every waiting feed gets a turn, whether or not memory was freed.
     pub fn poll_timeout(&mut self, now: Millis) -> Wake {
         if !self.is_empty() {
             self.retry_at.get_or_insert(now + RETRY_ALL);
@@ -122,7 +128,8 @@ impl FairQueue {
         }
     }
 
-    /// Returns whether the feed has left its place, which may make room for others.
+    /// Applies the outcome of the feed's turn to the queue. Returns whether the feed has left its
+    /// position, which may make room for others.
     fn update(&mut self, feed: FeedId) -> bool {
         let Turn { claim, was_served, .. } = std::mem::take(&mut self.turn);
         let before = self.places.remove(&feed);

@@ -1,4 +1,5 @@
-//! The feeds of a shard, of both kinds, and the calls that differ by kind.
+//! The table of a shard's feeds. [`AnyFeed`] lets the scheduler treat mirror feeds and routed feeds
+//! alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -15,7 +16,7 @@ use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::time::{Millis, Now};
 
-/// A feed of either kind.
+/// A mirror feed or a routed feed.
 pub(crate) enum AnyFeed {
     Mirror(Box<Feed>),
     Routed(Box<RoutedFeed>),
@@ -72,7 +73,8 @@ impl AnyFeed {
         }
     }
 
-    /// A save starts. Returns the position that it makes durable, if the feed has one yet.
+    /// Tells the feed that a save starts. Returns the position that the save will make durable, if
+    /// the feed has a position yet.
     pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
         match self {
             AnyFeed::Mirror(feed) => feed.entry().map(|entry| entry.position),
@@ -91,7 +93,8 @@ impl AnyFeed {
         }
     }
 
-    /// The save that [`AnyFeed::begin_save`] returned `position` for is on disk.
+    /// Tells the feed that a save is on disk. `position` is what [`AnyFeed::begin_save`] returned
+    /// for that save.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>, position: u64) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_saved(position),
@@ -116,13 +119,17 @@ pub(super) struct Scheduled {
 #[derive(Default)]
 pub(crate) struct Feeds {
     all: BTreeMap<FeedId, Scheduled>,
-    /// The routed feeds. They are woken at every ack, which must not cost a scan of `all`.
+    /// The ids of the routed feeds. They all get a turn whenever memory is freed, which happens at
+    /// every ack, so finding them must not require a scan of `all`.
     routed: BTreeSet<FeedId>,
-    /// The first event of each kind for the mirror feeds that are yet to be added.
+    /// Events that arrived before their mirror feed was added. Only the first of each variant is
+    /// kept.
     early: BTreeMap<FeedId, Vec<MirrorEvent>>,
-    /// Routed feeds are added in the order of their ids.
+    /// The highest id of a routed feed so far. They are added in the order of their ids, so a
+    /// higher id belongs to a feed that is yet to come.
     pub(super) last_routed: Option<FeedId>,
-    /// The events of workers whose feeds are yet to be added. Each worker bounds its open events.
+    /// Events of worker threads that arrived before their feed was added. The list is bounded,
+    /// because each worker limits its unanswered events.
     pub(super) early_workers: Vec<(FeedId, WorkerEvent)>,
 }
 
@@ -162,7 +169,7 @@ impl Feeds {
         self.all.get(&id).map(|scheduled| &scheduled.feed)
     }
 
-    /// The mirror feeds, then the routed ones.
+    /// The ids of all feeds: first the mirror feeds, then the routed ones.
     pub fn ids(&self) -> impl Iterator<Item = FeedId> {
         self.all.keys().copied().filter(|id| !self.routed.contains(id)).chain(self.routed_ids())
     }

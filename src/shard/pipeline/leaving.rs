@@ -1,9 +1,12 @@
 //! Decides when the feeds and sources that are being removed from a shard can be dropped.
 //!
-//! A source drains as it does when the daemon stops. At its deadline its connections are closed, so
-//! that a send in flight ends with an unknown outcome, and a save that fails is not retried. The
-//! next start treats both as it does after a kill. A save in flight is always awaited, because it
-//! could otherwise replace a file of the source's next instance (I4).
+//! A source that is removed drains as it does when the daemon stops: its feeds finish their sends
+//! and save. If that is not done by the deadline, its connections are closed and a failed save is
+//! not retried. The outcome of a send in flight is then unknown, and the next start recovers from
+//! that as it does after a crash.
+//!
+//! A save in flight is always awaited, because it could otherwise overwrite a file that the source
+//! writes after it has been added again (I4).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,26 +21,30 @@ use crate::time::Millis;
 
 type Sources = BTreeMap<SourceKey, Source>;
 
-/// A source of which the pipeline has nothing left, and which writes no file any more.
+/// Reports that the pipeline has dropped a source, which will write no further state file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Removed {
     pub source: SourceKey,
     pub feeds: Vec<FeedId>,
-    /// It has drained and saved before its deadline.
+    /// Whether the source finished its sends and its last save before the deadline.
     pub is_drained: bool,
 }
 
+/// The feeds and sources that are being removed.
 #[derive(Default)]
 pub(crate) struct Leaving {
-    /// The feeds that drain, each with its last save once it has stopped.
+    /// The feeds that are draining. Once a feed has stopped, the value is the generation of the
+    /// save that it waits for.
     feeds: BTreeMap<FeedId, Option<u64>>,
     sources: BTreeMap<SourceKey, Departure>,
-    /// The feeds that leave by themselves, and not with their source.
+    /// The feeds that are removed while their source stays.
     single: BTreeSet<FeedId>,
-    /// The saves of removed sources that succeeded and failed.
+    /// The numbers of successful and of failed saves of removed sources, so that the shard's
+    /// counters never go down.
     pub saves: (u64, u64),
 }
 
+/// The removal of one source.
 struct Departure {
     deadline: Millis,
     is_overdue: bool,
@@ -45,7 +52,8 @@ struct Departure {
 }
 
 impl Departure {
-    /// The last save has failed, no other is in flight, and there is no time for a retry.
+    /// Whether to give up saving: the latest save has failed, no other is in flight, and the
+    /// deadline has passed.
     fn cannot_save(&self, source: &Source) -> bool {
         self.is_overdue && source.lane.failing() && source.lane.due_at().is_some()
     }
@@ -65,12 +73,14 @@ impl Leaving {
         self.feeds.contains_key(&id)
     }
 
-    /// Reports a dropped feed, if it left by itself.
+    /// Tells the control thread that a feed is gone, unless it was removed together with its
+    /// source.
     pub(super) fn handle_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
         out.extend(self.single.take(&id).map(ShardMessage::Released).map(Output::ToControl));
     }
 
-    /// Starts the drain of the leaving sources' feeds, and cuts it short at the deadline.
+    /// Starts to drain the feeds of the sources that are being removed. Closes a source's
+    /// connections once its deadline has passed.
     pub(super) fn begin_step(
         &mut self,
         now: Millis,
@@ -95,8 +105,8 @@ impl Leaving {
         }
     }
 
-    /// A feed that has stopped and has received all its replies. Unless its whole source leaves,
-    /// its entry is on disk too.
+    /// Returns a feed that can be dropped: it has stopped, and none of its requests is in flight.
+    /// If its source stays, its final position must also be on disk.
     pub(super) fn poll_feed(
         &mut self,
         feeds: &mut Feeds,
@@ -143,7 +153,7 @@ impl Leaving {
             let (saves, failures) = sources.remove(&key).map_or((0, 0), |it| it.lane.totals());
             self.saves = (self.saves.0 + saves, self.saves.1 + failures);
             conns.forget_source(&key);
-            // The next start says anew whether the source is paused.
+            // If the source is added again, the control thread says again whether it is paused.
             paused.remove(&key);
             out.push(Output::Removed(Removed { source: key, feeds, is_drained: !is_overdue }));
         }

@@ -1,11 +1,13 @@
-//! A shard's scheduler: inputs go in and outputs come out, with no clock, socket or file.
+//! The scheduler of a shard. It takes inputs, lets the feeds that they concern run, and returns the
+//! outputs of those feeds. It has no clock, socket or file, so the simulator runs it unchanged.
 //!
 //! ```text
 //! inputs ─▶ connections, replies, saves ─▶ feeds take turns ─▶ lanes save ─▶ outputs
 //! ```
 //!
-//! Start with `Pipeline::advance`. A feed takes a turn after each event that concerns it, and when
-//! its timer is due.
+//! Start reading at `Pipeline::advance`, which performs one *step*. A *turn* is one call in which a
+//! feed may start requests. A feed gets a turn after each input that concerns it, and when its
+//! timer is due. A *lane* collects the positions of all feeds of one source into one save.
 
 pub mod budget;
 pub(crate) mod buffer_wait;
@@ -59,11 +61,12 @@ use crate::time::Now;
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
 pub struct PipelineConfig {
-    /// Shard number, part of the state files' names.
+    /// The shard's number, which is part of the names of its state files.
     pub shard: u16,
     /// This shard's part of `max_buffered_bytes`.
     pub buffer_limit: u64,
-    /// Seeds the jitter. Equal seeds and events give equal commands.
+    /// The seed for the random part of retry delays. With the same seed and the same inputs, the
+    /// pipeline produces the same outputs.
     pub seed: u64,
 }
 
@@ -82,12 +85,14 @@ pub struct Pipeline {
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
     leaving: Leaving,
+    /// The daemon is stopping, so every feed finishes its sends and saves.
     draining: bool,
+    /// The end of the drain has been reported to the control thread.
     drained: bool,
 }
 
 impl Pipeline {
-    /// An empty shard.
+    /// Creates a pipeline without feeds.
     pub fn new(config: PipelineConfig) -> Pipeline {
         Pipeline {
             shard: config.shard,
@@ -106,7 +111,8 @@ impl Pipeline {
         }
     }
 
-    /// One of `shards` empty shards whose requests a control thread paces.
+    /// Creates a pipeline whose bytes in flight the control thread limits. `shards` is the number
+    /// of shards that share each limit.
     pub(crate) fn paced(config: PipelineConfig, shards: u16) -> Pipeline {
         let mut pipeline = Pipeline::new(config);
         pipeline.conns.paths = Paths::paced(shards);
@@ -143,7 +149,7 @@ impl Pipeline {
         [watch, leaving, saves, dials, timer, starved, queued, paced].into_iter().flatten().min()
     }
 
-    /// Every feed as status shows it.
+    /// Returns the status of every mirror feed.
     pub fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
         let shown = |feed: &Feed| {
             let mut shown = feed.snapshot(now, &self.conns);
@@ -156,7 +162,7 @@ impl Pipeline {
         self.feeds.mirrors().filter_map(shown).collect()
     }
 
-    /// Every routed feed as status shows it.
+    /// Returns the status of every routed feed.
     pub(crate) fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
         let shown = |feed: &RoutedFeed| {
             let mut shown = feed.snapshot(now);
@@ -168,7 +174,8 @@ impl Pipeline {
         self.feeds.routed_ids().filter_map(|id| self.feeds.routed(id)).map(shown).collect()
     }
 
-    /// Takes a sample for each mirror, and returns the bottlenecks of those that have one.
+    /// Samples what each mirror is waiting for, and returns the bottleneck of each mirror that has
+    /// one.
     pub(crate) fn bottlenecks(&mut self, now: Now, usage: &Usage) -> Vec<(SourceKey, Bottleneck)> {
         let Pipeline { sources, feeds, conns, .. } = self;
         let diagnose = |(key, source): (&SourceKey, &mut Source)| {
@@ -177,17 +184,18 @@ impl Pipeline {
         sources.iter_mut().filter_map(diagnose).collect()
     }
 
-    /// Bytes reserved, buffered or lent, and the bound.
+    /// Returns the buffer bytes that are in use or reserved, and the shard's limit for them.
     pub fn buffered(&self) -> (u64, u64) {
         (self.budget.held(), self.budget.limit())
     }
 
-    /// Bytes of the fixed reserve that are lent, and how many loans wait.
+    /// Returns how many bytes of the [`reserve`] for lookups are lent, and how many requests wait
+    /// for it.
     pub fn reserve(&self) -> (u64, usize) {
         (self.budget.reserve.lent(), self.budget.reserve.waiting())
     }
 
-    /// State saves that succeeded and failed.
+    /// Returns the numbers of successful and of failed saves of state files.
     pub fn saves(&self) -> (u64, u64) {
         let lanes = self.sources.values().map(|source| source.lane.totals());
         lanes.fold(self.leaving.saves, |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
@@ -267,7 +275,7 @@ impl Pipeline {
         if Some(id) > self.feeds.last_routed {
             return self.feeds.early_workers.push((id, event));
         }
-        // A burst of events leads to one turn.
+        // Several events in a row from one worker need only one turn of the feed.
         self.ready.pop_back_if(|last| *last == id);
         let event = SourceEvent::Worker(event);
         self.with_routed(now, id, out, |feed, ctx| feed.handle_event(ctx, event));
@@ -345,7 +353,8 @@ impl Pipeline {
 
     fn add_routed(&mut self, now: Now, mut spec: RoutedSpec, out: &mut Vec<Output>) {
         let (id, key) = (spec.id, spec.plan.key.clone());
-        // No interval beyond the lane's own pace, because upstream waits for each save.
+        // A routed source saves as often as the disk allows, because upstream can only forget what
+        // is saved.
         let new = || Source::new(Duration::ZERO, spec.generation);
         let source = self.sources.entry(key.clone()).or_insert_with(new);
         source.carried_routed = std::mem::take(&mut spec.carried);
@@ -371,19 +380,21 @@ impl Pipeline {
         self.ready.push_back(id);
     }
 
-    /// Timers and wait queues skip a feed that is gone, so they need no update.
+    /// Removes a feed that has ended. Timers and wait queues may still hold its id, which is
+    /// harmless: they skip unknown ids.
     fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
         self.budget.remove_feed();
         self.act(now, id, out, AnyFeed::release);
         self.conns.remove_feed(id, out);
         self.watches.remove_feed(id);
-        // This also withdraws a request for the slot.
+        // If the feed was still waiting for the oversize permit, this withdraws its request.
         out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: id }));
         self.leaving.handle_dropped(id, out);
         let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
         self.sources.entry(source).and_modify(|source| source.carry(id, feed));
     }
 
+    /// The state that the feeds of this mirror share, which is created at the first call.
     fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
         let is_balanced = plan.partitions == Partitions::Balanced;
         let interval = if is_balanced { Duration::ZERO } else { plan.state_interval };
@@ -420,7 +431,8 @@ impl Pipeline {
             }),
             Purpose::Roster | Purpose::UpstreamRoster => {
                 self.with_feed(now, waiter.feed, out, |feed, ctx| feed.handle_reply(ctx, to, None));
-                // Every feed of the connection may be waiting for the roster.
+                // The connection asks for the list of nodes only once, so any of its feeds may be
+                // waiting for this reply.
                 let failure = self.conns.handle_roster(conn, result).err();
                 for id in self.conns.slot(conn).feeds.clone() {
                     self.with_feed(now, id, out, |feed, ctx| {
@@ -451,6 +463,7 @@ impl Pipeline {
         act(watches, &mut WatchCtx { now, feeds, conns, reserve, ready, out, draining })
     }
 
+    /// Handles the end of a save. After a success, each feed learns which position is on disk.
     fn persisted(
         &mut self,
         now: Now,
@@ -476,7 +489,7 @@ impl Pipeline {
         }
     }
 
-    /// [`Pipeline::deliver`] for an event that only a mirror feed takes.
+    /// Like [`Pipeline::deliver`], but does nothing unless the feed is a mirror feed.
     fn with_feed(
         &mut self,
         now: Now,
@@ -491,7 +504,7 @@ impl Pipeline {
         });
     }
 
-    /// [`Pipeline::deliver`] for an event that only a routed feed takes.
+    /// Like [`Pipeline::deliver`], but does nothing unless the feed is a routed feed.
     fn with_routed(
         &mut self,
         now: Now,
@@ -518,7 +531,8 @@ impl Pipeline {
         self.ready.push_back(id);
     }
 
-    /// The one place that calls into a feed. Returns when the feed wants its next turn.
+    /// Calls a feed with the shard's resources. Every call into an existing feed passes through
+    /// here. Returns the time at which the feed wants its next turn.
     fn act(
         &mut self,
         now: Now,
@@ -545,8 +559,11 @@ impl Pipeline {
         }
     }
 
-    /// Runs the ready feeds. Buffer memory goes to waiting feeds first, also what a turn frees. The
-    /// feeds that wait for room on a path come last, because no other feed can take that room.
+    /// Gives a turn to every feed that is ready.
+    ///
+    /// Feeds that have been waiting for buffer memory go first, and again whenever the others have
+    /// had their turns, so that they get memory that was just freed. Feeds that wait for pacing go
+    /// last, because no other feed can take the room that is kept for them.
     fn take_turns(&mut self, now: Now, out: &mut Vec<Output>) {
         self.serve_wait_queue(now, out);
         while let Some(feed) = self.ready.pop_front().or_else(|| self.conns.paths.poll_turn(now)) {
@@ -557,7 +574,8 @@ impl Pipeline {
         }
     }
 
-    /// Runs the feeds that cannot read at all, then those that wait for a large poll.
+    /// Gives turns to the feeds that wait for memory: first to those that cannot read at all, then
+    /// to those that wait until they can make one large poll.
     fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Output>) {
         while let Some(id) = self.budget.fair_queue.poll_offer() {
             self.turn(now, id, out);
@@ -588,6 +606,7 @@ impl Pipeline {
         self.timers.set(now.mono, id, scheduled, wake_at);
     }
 
+    /// Starts the saves that are due, and returns when the next one will be.
     fn save(&mut self, now: Now, out: &mut Vec<Output>) -> Wake {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
@@ -597,6 +616,7 @@ impl Pipeline {
         next
     }
 
+    /// Tells the control thread, once, that every feed has ended and no save is left.
     fn finish_drain(&mut self, out: &mut Vec<Output>) {
         let quiet = || self.sources.values().all(|source| source.lane.is_quiet());
         if self.draining && !self.drained && self.feeds.all_ended() && quiet() {

@@ -1,4 +1,8 @@
-//! The shard's [`InFlightWindow`] for each direction of the path to each cluster.
+//! Limits the bytes that a shard has in flight to and from each cluster.
+//!
+//! A *path* is one direction to one cluster, and has one [`InFlightWindow`] on each shard. The
+//! shard reports its transfers to the control thread, which replies with a [`Grant`]: the new size
+//! of the window.
 //!
 //! A pipeline is paced only if a control thread answers its reports. Without one, as in a program
 //! that runs a pipeline by itself, every request is admitted at its full size.
@@ -9,10 +13,11 @@ use crate::shard::event::{Output, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::time::{Millis, Now};
 
-/// The connections over which a pipeline without pacing reads a distant backlog.
+/// How many connections a pipeline without pacing uses to read a backlog from a distant cluster.
 const UNPACED_CONNECTIONS: usize = 20;
 
-/// A ping and its reply add less than 1 % to a poll of this size.
+/// Only polls of at least this size are preceded by a ping, which then adds less than 1 % of
+/// traffic.
 const PINGED_BYTES: u64 = 64 << 10;
 
 /// Identifies a path on one shard.
@@ -21,20 +26,21 @@ pub(crate) struct PathId(usize);
 
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
-    /// The number of the daemon's shards, if they are paced.
+    /// The number of shards in the daemon, or `None` if this pipeline is not paced.
     shards: Option<u16>,
     keys: Vec<PathKey>,
-    /// In the order of `keys`. It is empty without pacing.
+    /// The window of each path, in the order of `keys`. It is empty without pacing.
     windows: Vec<InFlightWindow>,
 }
 
 impl Paths {
-    /// The paths of one of `shards` paced shards.
+    /// Creates the paths of a paced shard, in a daemon with this many shards.
     pub fn paced(shards: u16) -> Paths {
         Paths { shards: Some(shards), ..Paths::default() }
     }
 
-    /// A new path begins with the grant that a new controller gives to every shard.
+    /// Returns the id of a path, and adds the path if it is new. Its window starts at the size that
+    /// the control thread would grant first.
     pub(super) fn id_of(&mut self, key: &PathKey) -> PathId {
         if let Some(index) = self.keys.iter().position(|known| known == key) {
             return PathId(index);
@@ -56,12 +62,12 @@ impl Paths {
         }
     }
 
-    /// See [`InFlightWindow::admit`].
+    /// Whether the feed may start a transfer of this size now. See [`InFlightWindow::admit`].
     pub fn admit(&mut self, path: PathId, feed: FeedId, wanted_bytes: u64) -> bool {
         self.window(path).is_none_or(|window| window.admit(feed, wanted_bytes))
     }
 
-    /// See [`InFlightWindow::allowance`].
+    /// The most bytes that one request may carry. See [`InFlightWindow::allowance`].
     pub fn allowance(&self, path: PathId, side_by_side: usize) -> u64 {
         self.windows.get(path.0).map_or(u64::MAX, |window| window.allowance(side_by_side))
     }
@@ -82,12 +88,13 @@ impl Paths {
         self.windows.get(path.0).map(InFlightWindow::grant)
     }
 
-    /// See [`Grant::connections`].
+    /// How many connections the path should use. See [`Grant::connections`].
     pub fn connections(&self, path: PathId) -> usize {
         self.grant(path).map_or(UNPACED_CONNECTIONS, |grant| grant.connections)
     }
 
-    /// Whether a poll of this many bytes is worth [`super::conns::Conns::ping_before_poll`].
+    /// Whether to send a ping before a poll of this size. See
+    /// [`super::conns::Conns::ping_before_poll`].
     pub fn wants_ping(&self, path: PathId, bytes: u64) -> bool {
         bytes >= PINGED_BYTES && self.grant(path).is_some_and(|grant| grant.is_long)
     }
@@ -102,12 +109,14 @@ impl Paths {
         self.grant(path).is_some_and(|grant| grant.is_link_full)
     }
 
-    /// The next feed for which a window has room. It must take its turn before the next call.
+    /// Returns the next waiting feed for which a window has room. The caller must give it its turn
+    /// before calling this again.
     pub(super) fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
         self.windows.iter_mut().find_map(|window| window.poll_turn(now))
     }
 
-    /// Sends the reports that are due. Returns when [`Paths::poll_turn`] is due without an input.
+    /// Sends the reports that are due to the control thread. Returns the time at which a waiting
+    /// feed may get room even if no reply arrives.
     pub(super) fn end_step(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         for (key, window) in self.keys.iter().zip(&mut self.windows) {
             if let Some(report) = window.poll_report(now) {

@@ -1,14 +1,17 @@
-//! A shard's fixed reserve: bytes that polls can never take, lent for the replies to lookups and to
-//! the queries of a resume.
+//! A small part of a shard's buffer memory that polls can never take. It is lent for the replies to
+//! topic lookups, and to the requests with which a mirror finds its position after a restart. Those
+//! requests therefore proceed even when polls have filled the rest of the budget.
 //!
 //! ```text
 //! borrow ─┬─ it fits and nobody waits ─▶ lent ─▶ given back ─▶ lent to the first in line
 //!         └─ else ─▶ the end of the line ──────────────────────▲  as long as it fits
 //! ```
 //!
-//! Loans are served in order, however small a later one is, so no feed starves. Returned bytes are
-//! lent to the waiting feeds at once, so no wake-up can be lost. The queue holds each feed once per
-//! use. A loan must wait only for replies, never for another loan to be returned.
+//! Loans are granted in the order of the requests, even if a later one would fit sooner, so that no
+//! feed starves. Returned bytes go to the waiting feeds at once, so no wake-up can be lost. A feed
+//! has at most one loan for each [`Use`].
+//!
+//! To avoid a deadlock, the holder of a loan may wait for replies, but never for another loan.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,17 +21,17 @@ use crate::config::budget::SHARD_RESERVE;
 /// What a part of the reserve is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Use {
-    /// The replies of a resume, or of a query during the copy.
+    /// The replies to a mirror feed's own questions, while it resumes or while it copies.
     Question,
     /// A topic lookup for idle partitions.
     Watch,
-    /// A stream listing for idle partitions.
+    /// The list of a stream's topics, which replaces many lookups for idle partitions.
     List,
     /// A topic lookup for the lag of partitions that do not poll.
     Look,
 }
 
-/// The loans and the queue of those that wait.
+/// The loans that are granted, and the queue of those that wait.
 #[derive(Debug, Default)]
 pub struct Reserve {
     lent: u64,
@@ -46,18 +49,19 @@ struct Loan {
 }
 
 impl Reserve {
-    /// Bytes lent; never above [`SHARD_RESERVE`].
+    /// The bytes that are lent, which never exceed [`SHARD_RESERVE`].
     pub fn lent(&self) -> u64 {
         self.lent
     }
 
-    /// How many loans wait.
+    /// The number of loans that are requested and not granted yet.
     pub fn waiting(&self) -> usize {
         self.line.len()
     }
 
-    /// Returns whether `bytes` are lent now. Otherwise the feed joins the queue or keeps its place,
-    /// and [`Reserve::take_granted`] names it once they are.
+    /// Requests a loan of `bytes`, and returns whether it is granted. If not, the feed joins the
+    /// queue or keeps its position there, and [`Reserve::take_granted`] returns the feed when its
+    /// turn has come.
     pub fn borrow(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
         assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {what:?} can never be lent");
         match self.loans.get(&(feed, what)) {
@@ -75,8 +79,8 @@ impl Reserve {
         false
     }
 
-    /// Borrows for an optional request. It never waits and never overtakes. Returns false if the
-    /// feed already has this loan.
+    /// Borrows `bytes` only if they are free and nobody waits, for a request that can be skipped.
+    /// Returns false otherwise, and also if the feed already has this loan.
     pub fn borrow_now(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
         let is_free = self.line.is_empty() && self.fits(bytes);
         if !is_free || self.loans.contains_key(&(feed, what)) {
@@ -86,7 +90,8 @@ impl Reserve {
         true
     }
 
-    /// Returns a loan or leaves the queue, if the feed has either.
+    /// Returns a granted loan, or withdraws a request for one. It does nothing if the feed has
+    /// neither.
     pub fn give_back(&mut self, feed: FeedId, what: Use) {
         let Some(loan) = self.loans.remove(&(feed, what)) else { return };
         match loan.place {

@@ -1,4 +1,5 @@
-//! The state that the feeds of one source share on a shard: the commit lane and the state file.
+//! What the feeds of one source share on a shard. Above all that is the state file: one save writes
+//! the positions of all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,9 @@ use crate::status::bottleneck::Bottleneck;
 use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
-/// One source on this shard.
+/// The state that the feeds of one source share on this shard.
 pub(crate) struct Source {
+    /// Decides when the source's state file is saved.
     pub lane: Lane,
     /// Why the latest save failed.
     pub problem: Option<SaveError>,
@@ -36,9 +38,11 @@ pub(crate) struct Source {
     read_pool: ReadPool,
     send_claims: SendClaims,
     diagnosis: Diagnosis,
-    /// Entries without a running feed. They are saved unchanged, because their topic may return.
+    /// The state file's entries for partitions that have no running feed. Every save writes them
+    /// unchanged, so that a topic which returns to the configuration keeps its position.
     carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
-    /// The same for routed entries, such as a replication slot that the source used before.
+    /// The entries of a routed source that no running feed owns, such as that of a replication slot
+    /// which the source used before. Every save writes them unchanged.
     pub carried_routed: Vec<RoutedState>,
 }
 
@@ -91,7 +95,8 @@ impl Source {
         }
     }
 
-    /// Starts a save if the lane has one due.
+    /// If a save is due, collects the entries of all feeds into one state file and asks the driver
+    /// to write it.
     pub fn save_if_due(
         &mut self,
         now: Now,
@@ -131,8 +136,9 @@ impl Source {
         self.carried.extend(entries.into_iter().map(keyed));
     }
 
-    /// Stops carrying the entry of a partition that gets a feed. If the partition had a feed here
-    /// before, that entry is newer than the one that the control thread read at start-up.
+    /// Hands the kept entry of a partition to its new feed. If the partition had a feed on this
+    /// shard before, the kept entry is newer than the one that the control thread read at start-up,
+    /// and replaces it.
     pub fn reclaim(&mut self, spec: &mut FeedSpec) {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
@@ -143,7 +149,8 @@ impl Source {
         }
     }
 
-    /// Takes a sample of the source's mirror feeds, and returns their bottleneck.
+    /// Samples what the source's mirror feeds are waiting for, and returns what limits their
+    /// throughput.
     pub fn diagnose(
         &mut self,
         now: Millis,
@@ -170,7 +177,8 @@ impl Source {
         self.diagnosis.handle_sample(sample)
     }
 
-    /// A feed's condition for status. A failing save takes precedence over the feed's own.
+    /// The condition that status shows for a feed whose own condition is `own`. If the state file
+    /// cannot be written, that is shown instead.
     pub fn condition(&self, own: Condition, now: Now) -> Condition {
         let Some(problem) = &self.problem else {
             return own.or_note(reason::SEND_LIMITED, || self.send_limit.detail(now.mono));

@@ -12,7 +12,8 @@ use crate::time::Millis;
 pub(super) struct Timers(BinaryHeap<Reverse<(Millis, FeedId)>>);
 
 impl Timers {
-    /// Queues a turn after `now`, unless the feed has an earlier one.
+    /// Schedules a turn for the feed at `wake`, but at least a millisecond from now. Does nothing
+    /// if an earlier turn is already scheduled.
     pub fn set(&mut self, now: Millis, id: FeedId, feed: &mut Scheduled, wake: Wake) {
         let at = wake.unwrap_or(Millis::NEVER).max(Millis(now.0 + 1));
         if at < feed.timer.unwrap_or(Millis::NEVER) {

@@ -1,4 +1,5 @@
-//! Single rules of a member, each in a small group without random faults.
+//! Tests the rules that a group member follows one at a time, each in a small group without random
+//! faults.
 
 use super::host::{Condition, Disk, Habits};
 use super::state::{self, Config, MIRROR, Position, Upstream};

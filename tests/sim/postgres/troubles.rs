@@ -1,5 +1,5 @@
-//! Faults of a database server and its connections. Each returns whether it had an effect, or on
-//! which slot.
+//! The faults of a simulated database server and its connections. Each function returns whether its
+//! fault had an effect, or which replication slot it affected.
 
 use crate::ingest::postgres_cdc::setup::fixture::SYSTEM;
 use crate::ingest::postgres_cdc::wire;

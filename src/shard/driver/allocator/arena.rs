@@ -1,4 +1,5 @@
-//! Decides where a large buffer goes, and which free pages return to the kernel. Pure.
+//! Decides where in the allocator's region a large buffer goes, and which free pages return to the
+//! kernel. It only does the bookkeeping, and touches no memory.
 //!
 //! A buffer takes the lowest place that is resident, or else the lowest that is free. Pages are
 //! returned from the top, so the resident ones stay together and serve buffers of any size.

@@ -1,4 +1,5 @@
-//! One mapping for all large buffers. It carries out what its [`Arena`] decides.
+//! The one memory mapping that holds all large buffers. Its [`Arena`] decides where each goes, and
+//! this module makes the system calls.
 
 use std::io;
 use std::ops::Range;

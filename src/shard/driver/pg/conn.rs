@@ -1,8 +1,9 @@
 //! A connection to Postgres: its queries, its replication stream and its end.
 //!
-//! During COPY, and while a named portal runs, the socket is read only against grants: each
-//! [`PgCommand::Read`] yields one chunk. At other times a read is always pending, so that a closed
-//! connection is noticed. Writes never wait for reads. [`PgEvent::Down`] is the last event.
+//! While the server streams changes (COPY) or the rows of a named portal, the socket is read only
+//! with a *grant*: the source has reserved memory and sent one [`PgCommand::Read`], which yields
+//! one chunk of messages. At other times a read is always pending, so that a closed connection is
+//! noticed. Writes never wait for reads. [`PgEvent::Down`] is the last event.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -32,11 +33,11 @@ const FAR: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
 pub struct PgDial {
-    /// The connection slot.
+    /// The id under which the connection's events are reported.
     pub conn: PgConnId,
     /// The server's address and login.
     pub plan: Arc<PostgresPlan>,
-    /// Ask for a walsender.
+    /// Whether to open a replication connection instead of an ordinary one.
     pub replication: bool,
     /// The queue that receives the connection's events.
     pub events: Rc<EventQueue>,
@@ -50,12 +51,12 @@ pub struct PgConn {
     shared: Rc<Shared>,
 }
 
-/// State of a connection, shared by its task and its [`PgConn`]; one thread.
+/// The state that a [`PgConn`] shares with its task, which runs on the same thread.
 pub(super) struct Shared {
     pub(super) dial: PgDial,
-    /// Present once TLS is agreed.
+    /// The TLS session, once the server has agreed to use TLS.
     pub(super) tls: RefCell<Option<Session>>,
-    /// How long rows may wait to be read, from the last grant.
+    /// How long the reader may let rows accumulate in the socket, as the latest grant allows.
     pub(super) linger: Cell<Duration>,
     pub(super) task: ConnTask<PgConnError>,
     state: RefCell<State>,
@@ -69,7 +70,8 @@ enum Phase {
     Starting,
     /// The server answers queries.
     Asking,
-    /// The rows of a named portal against grants, and then its answer.
+    /// A named portal is running. Its rows are read as grants allow, and the end of the query
+    /// follows.
     Fetching,
     /// The server streams data, which is read as grants allow.
     Copying,
@@ -78,7 +80,8 @@ enum Phase {
     CopyOver,
 }
 
-/// What may be taken from the socket next.
+/// What the source allows the reader to take from the socket next: one chunk of at most `most`
+/// bytes or one message of at most `largest`, or the next message in order to skip it.
 #[derive(Clone, Copy)]
 enum Grant {
     Read { most: u32, largest: u32 },
@@ -92,7 +95,7 @@ struct State {
     unanswered: usize,
     answered: u64,
     collector: Collector,
-    /// Notices since the last other event; those beyond [`MOST_NOTICES`] are dropped.
+    /// The number of notices since the last other event. Those beyond [`MOST_NOTICES`] are dropped.
     notices: usize,
     grant: Option<Grant>,
     unsent: Vec<u8>,
@@ -100,20 +103,21 @@ struct State {
     /// Whether CopyDone was sent.
     sent_copy_done: bool,
     silence: Option<Duration>,
-    /// Since when a granted read has brought nothing.
+    /// When the read began that is still waiting for its first byte.
     waiting_since: Option<Instant>,
 }
 
-/// The precondition for processing the next message.
+/// What the reader needs before it can process the next message.
 pub(super) enum Wants {
-    /// More bytes, for a message of this size.
+    /// More bytes from the socket, to complete a message of this size.
     Bytes(usize),
-    /// A grant.
+    /// The source's permission to take more, which is a [`PgCommand::Read`] or a
+    /// [`PgCommand::Skip`].
     Grant,
 }
 
 impl PgConn {
-    /// Dials, in a task of its own.
+    /// Starts to connect and to log in. The result arrives as an event.
     pub fn open(dial: PgDial) -> PgConn {
         let (tls, linger, state) = Default::default();
         let shared = Rc::new(Shared { dial, tls, linger, task: ConnTask::new(), state });
@@ -202,7 +206,7 @@ async fn run(shared: Rc<Shared>) {
 }
 
 impl Shared {
-    /// Ends the connection; the first cause counts.
+    /// Ends the connection with this cause, unless it is already ending for another one.
     pub(super) fn fail(&self, cause: PgConnError) {
         // A second reset could drop the Terminate message that `close` has just sent.
         if !self.task.is_ending() {
@@ -248,12 +252,12 @@ impl Shared {
         self.state.borrow().grant.is_some()
     }
 
-    /// Records that a read began or returned data.
+    /// Records when a read began, or with `None` that it has returned.
     pub(super) fn waits_since(&self, now: Option<Instant>) {
         self.state.borrow_mut().waiting_since = now;
     }
 
-    /// The next check for silence.
+    /// When to check next whether the server has been silent for too long.
     pub(super) fn watch_at(&self) -> Instant {
         self.overdue_at().unwrap_or_else(|| Instant::now() + FAR)
     }
@@ -337,8 +341,8 @@ impl Shared {
         end.map_or(Ok(()), |end| self.ended(end))
     }
 
-    /// The server has ended COPY: by CopyDone, which we must answer, or by an error, after which it
-    /// ignores what we send.
+    /// Handles the end of COPY. If the server ended it with CopyDone, we must answer with our own.
+    /// After an error it ignores what we send.
     fn copy_over(&self, wants_ours: bool) {
         let mut state = self.state.borrow_mut();
         state.phase = Phase::CopyOver;
@@ -421,7 +425,7 @@ impl Shared {
         self.dial.events.push_input(Input::Pg { conn: self.dial.conn, event });
     }
 
-    /// When the server's silence during COPY counts as a lost connection.
+    /// The time at which a server that sends nothing during COPY counts as lost.
     fn overdue_at(&self) -> Option<Instant> {
         let state = self.state.borrow();
         if state.phase != Phase::Copying || self.task.is_ending() {

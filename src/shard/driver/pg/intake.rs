@@ -14,16 +14,18 @@ use crate::pg_wire::{PgWireError, data_row};
 
 /// Bytes asked for with one read, and the usual size of the buffer.
 pub const BUFFER: usize = 256 * 1024;
-/// Less room than this is not worth a read.
+/// Before a read, the buffer is given at least this much free space, because smaller reads waste
+/// system calls.
 pub const LEAST_ROOM: usize = 64 * 1024;
 /// Extra room after a large message for the following bytes in its last read. Growing the buffer
 /// later would copy the whole message.
 const SLACK: usize = BUFFER + LEAST_ROOM;
 /// The size limit of messages other than CopyData during a copy.
 const LARGEST_REMARK: u32 = 1 << 20;
-/// The bytes kept of a skipped message, enough for any schema and table name.
+/// How many bytes at the start of a skipped message are kept. They suffice to name its schema and
+/// table.
 const HEAD: usize = 1024;
-/// CopyData.
+/// The tag of a CopyData message.
 const DATA: u8 = b'd';
 
 /// The received bytes that are not consumed yet.
@@ -52,7 +54,7 @@ pub enum Front {
 }
 
 impl Intake {
-    /// The next message, whatever it is.
+    /// Takes the next message of any type, if it has at most `largest` bytes.
     pub fn message(&mut self, largest: u32) -> Result<Front, PgWireError> {
         let size = match self.size_at(0)? {
             Ok(size) => size,
@@ -64,13 +66,13 @@ impl Intake {
         Ok(self.take_message(size))
     }
 
-    /// A run of CopyData messages of at most `most` bytes, or a single one of at most `largest`;
-    /// any other message comes alone.
+    /// Takes consecutive CopyData messages of at most `most` bytes together, or a single one of at
+    /// most `largest`. A message of another type is returned by itself.
     pub fn chunk(&mut self, most: u32, largest: u32) -> Result<Front, PgWireError> {
         self.run_of(|tag| tag == DATA, most, largest)
     }
 
-    /// The same for the description and the rows of a query result.
+    /// Like [`Intake::chunk`], for the RowDescription and DataRow messages of a query result.
     pub fn rows(&mut self, most: u32, largest: u32) -> Result<Front, PgWireError> {
         self.run_of(|tag| matches!(tag, data_row::ROW | data_row::DESCRIPTION), most, largest)
     }
@@ -147,8 +149,8 @@ impl Intake {
         self.buffer.len() == self.buffer.capacity()
     }
 
-    /// The buffer to read into, with room for a message of `need` bytes in front. It comes back
-    /// with [`Intake::put_back`].
+    /// Hands out the buffer for a read, with enough room to complete a first message of `need`
+    /// bytes. Return it with [`Intake::put_back`].
     pub fn lend(&mut self, need: usize) -> BytesMut {
         let filled = self.buffer.len();
         let room = need.saturating_sub(filled).max(LEAST_ROOM);
@@ -185,8 +187,9 @@ impl Intake {
         self.unwanted -= here;
     }
 
-    /// Takes the first `len` bytes. A buffer that has grown for them is left to them, because the
-    /// next read may be far off and the budget counts only the message.
+    /// Takes the first `len` bytes. If the buffer had grown for a large message, a new one of the
+    /// usual size replaces it. The large allocation is then freed with the message, as the buffer
+    /// budget assumes.
     fn split(&mut self, len: usize) -> Bytes {
         let front = self.buffer.split_to(len).freeze();
         if self.allocated > 2 * BUFFER + SLACK {

@@ -18,8 +18,8 @@ use crate::shard::driver::duplex;
 use crate::shard::driver::tls::{Session, TlsError};
 use crate::shard::event::PgConnError;
 
-/// Bytes of a query result after which reads pause. The last pause delays the next query, which
-/// would slow short results down.
+/// Once a query result has this many bytes, the reader pauses between reads. Short results get no
+/// pauses, because the last pause would delay the next query.
 const LONG_RESULT: usize = 1 << 20;
 
 /// Runs the connection to its end and closes the socket.
@@ -44,7 +44,7 @@ pub(super) enum ReadError {
 
 /// The reading side of a connection.
 pub(super) struct Source<'a, R> {
-    /// The socket.
+    /// The reading half of the socket.
     pub(super) stream: &'a mut R,
     /// The received bytes that are not consumed yet.
     pub(super) intake: Intake,

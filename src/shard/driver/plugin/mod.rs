@@ -1,5 +1,6 @@
-//! The inside of a plug-in's child process: loads the library, and passes it the daemon's requests.
-//! The daemon itself uses only the framing.
+//! The code that runs in a plug-in's child process. It loads the plug-in's library and passes it
+//! the daemon's requests. The daemon's own process uses only the functions that read and write the
+//! messages between the two.
 
 mod iggy;
 mod native;

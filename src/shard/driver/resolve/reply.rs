@@ -1,4 +1,4 @@
-//! One reply from another thread, which is read without a lock.
+//! A one-shot channel for the resolver's reply to a shard, which the shard reads without a lock.
 
 use std::sync::{Arc, OnceLock, Weak};
 
