@@ -256,7 +256,8 @@ impl BatchBuilder {
             batch_length: length,
             ..BatchHeader::default()
         };
-        let (mut sum, mut delta) = (BatchChecksum::new(&header), 0u32);
+        let mut sum = BatchChecksum::new(&header);
+        let mut delta = 0u32;
         let mut next = number(&mut self.blob, delta, oldest);
         while let Some((frame, rest)) = next {
             // Write the next frame's header before hashing this frame. The CPU stalls when it reads
@@ -279,7 +280,8 @@ impl BatchBuilder {
     /// Accounts for a message whose frame was just written at `start`.
     #[inline(always)]
     fn count_in(&mut self, start: usize, origin: u64) {
-        (self.before, self.span) = (self.span, self.span.with(origin));
+        self.before = self.span;
+        self.span = self.span.with(origin);
         self.last = start;
         self.count = self.count.saturating_add(1);
     }

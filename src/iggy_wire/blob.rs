@@ -182,7 +182,9 @@ impl Renumber<'_> {
             let updated = checksum::update(input, stored, deltas, kept);
             place.copy_from_slice(&updated.to_le_bytes());
             sum.add(updated);
-            (blob, last, self.first) = (rest, end, self.first.wrapping_add(1));
+            blob = rest;
+            last = end;
+            self.first = self.first.wrapping_add(1);
         }
         last
     }

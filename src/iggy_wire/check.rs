@@ -9,7 +9,7 @@ use super::record::{RecordError, Verify};
 
 /// A record that was validated in place.
 #[derive(Debug)]
-pub(super) struct Checked {
+pub(super) struct CheckedRecord {
     pub(super) header: BatchHeader,
     /// The position of the record's frames in the reply.
     pub(super) frames: Range<usize>,
@@ -17,10 +17,10 @@ pub(super) struct Checked {
     /// The position of the last frame, counted from the start of the first.
     pub(super) last: usize,
     /// The largest timestamp delta.
-    pub(super) longest: u32,
+    pub(super) max_timestamp_delta: u32,
 }
 
-impl Checked {
+impl CheckedRecord {
     /// Absolute offset of the first message.
     pub(super) fn first_offset(&self) -> u64 {
         self.header.base_offset.saturating_add(u64::from(self.first_delta))
@@ -34,8 +34,8 @@ impl Checked {
 
 /// A record that has arrived only in part, and how far it is validated.
 #[derive(Debug)]
-struct Walk {
-    record: Checked,
+struct PartialRecord {
+    record: CheckedRecord,
     producer: Option<Producer>,
     /// The number of frames that are validated. The next field is their length in bytes.
     count: u32,
@@ -44,7 +44,7 @@ struct Walk {
 
 /// The pass over the records of one reply.
 #[derive(Debug)]
-pub(super) struct Checker {
+pub(super) struct RecordChecker {
     verify: Verify,
     /// The total length of the records, including those that have not arrived yet.
     len: usize,
@@ -52,7 +52,7 @@ pub(super) struct Checker {
     /// record is unreadable.
     at: usize,
     expected: u64,
-    walk: Option<Walk>,
+    walk: Option<PartialRecord>,
     /// Collects the checksums of the latest record's frames, from which its batch checksum is
     /// computed.
     pub(super) sum: BatchChecksum,
@@ -63,9 +63,9 @@ fn refuse<T>(offset: u64, why: String) -> Result<T, RecordError> {
     Err(RecordError { offset, why })
 }
 
-impl Checker {
-    pub(super) fn new(len: usize, verify: Verify) -> Checker {
-        Checker { verify, len, at: 0, expected: 0, walk: None, sum: BatchChecksum::default() }
+impl RecordChecker {
+    pub(super) fn new(len: usize, verify: Verify) -> RecordChecker {
+        RecordChecker { verify, len, at: 0, expected: 0, walk: None, sum: BatchChecksum::default() }
     }
 
     /// Continues to validate the bytes that have `arrived`, and returns the next record once it is
@@ -75,7 +75,7 @@ impl Checker {
         &mut self,
         arrived: &[u8],
         keep: impl FnMut(Lanes),
-    ) -> Result<Option<Checked>, RecordError> {
+    ) -> Result<Option<CheckedRecord>, RecordError> {
         let header_end = self.at.saturating_add(BATCH_HEADER_LEN).min(self.len);
         if self.at == self.len || arrived.len() < header_end {
             return Ok(None);
@@ -94,7 +94,7 @@ impl Checker {
     }
 
     #[inline]
-    fn begin(&mut self, arrived: &[u8]) -> Result<Walk, RecordError> {
+    fn begin(&mut self, arrived: &[u8]) -> Result<PartialRecord, RecordError> {
         let have = self.len - self.at;
         let Some(h) = arrived[self.at..].first_chunk::<BATCH_HEADER_LEN>() else {
             let why = format!("its header is truncated: need 256 bytes, have {have}");
@@ -118,19 +118,20 @@ impl Checker {
         }
         self.sum.restart(&header);
         let frames = self.at + BATCH_HEADER_LEN..self.at + length;
-        let record = Checked { header, frames, first_delta: 0, last: 0, longest: 0 };
-        Ok(Walk { record, producer, count: 0, len: 0 })
+        let record =
+            CheckedRecord { header, frames, first_delta: 0, last: 0, max_timestamp_delta: 0 };
+        Ok(PartialRecord { record, producer, count: 0, len: 0 })
     }
 
     /// Validates the frames that are complete in `blob` and were not validated before.
     #[inline]
     fn add_frames(
         &mut self,
-        walk: &mut Walk,
+        walk: &mut PartialRecord,
         blob: &[u8],
         mut keep: impl FnMut(Lanes),
     ) -> Result<(), RecordError> {
-        let Walk { record, count, len, .. } = walk;
+        let PartialRecord { record, count, len, .. } = walk;
         while *count < record.header.message_count
             && let Some(frame) = Frame::at(blob, *len)
         {
@@ -148,24 +149,27 @@ impl Checker {
                 return refuse(offset(), "reserved frame bytes are not zero".to_owned());
             }
             if self.verify == Verify::Full {
-                let (seen, computed) =
-                    (frame.checksum, checksum::compute(frame.input(), &mut keep));
+                let seen = frame.checksum;
+                let computed = checksum::compute(frame.input(), &mut keep);
                 if computed != seen {
                     return mismatch(offset(), "message", seen, computed);
                 }
             }
             self.sum.add(frame.checksum);
-            record.longest = record.longest.max(frame.timestamp_delta);
-            (record.last, *len, *count) = (*len, frame.end, *count + 1);
+            record.max_timestamp_delta = record.max_timestamp_delta.max(frame.timestamp_delta);
+            record.last = *len;
+            *len = frame.end;
+            *count += 1;
         }
         Ok(())
     }
 
     #[inline]
-    fn finish(&mut self, walk: Walk) -> Result<Checked, RecordError> {
-        let Walk { record, producer, count, len } = walk;
-        let (header, offset, left) =
-            (&record.header, record.first_offset(), record.frames.len() - len);
+    fn finish(&mut self, walk: PartialRecord) -> Result<CheckedRecord, RecordError> {
+        let PartialRecord { record, producer, count, len } = walk;
+        let header = &record.header;
+        let offset = record.first_offset();
+        let left = record.frames.len() - len;
         if count < header.message_count {
             let why = format!(
                 "message {count} of {} is truncated, {left} bytes left",
@@ -186,7 +190,8 @@ impl Checker {
         let Some(next) = first.and_then(|first| first.checked_add(count.into())) else {
             return refuse(header.base_offset, "its offsets pass the end of 64 bits".to_owned());
         };
-        (self.at, self.expected) = (record.frames.end, next);
+        self.at = record.frames.end;
+        self.expected = next;
         Ok(record)
     }
 }

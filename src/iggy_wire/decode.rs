@@ -211,7 +211,8 @@ pub fn decode_login(
     };
     let (login, _) = LoginRegisterResponse::decode(&body).map_err(cold("login reply"))?;
     if login.session == 0 {
-        let (what, seen) = ("session of a login reply", "0".to_owned());
+        let what = "session of a login reply";
+        let seen = "0".to_owned();
         return Err(WireError::Invalid { what, seen, expected: "a session id" });
     }
     Ok(Ok(Login { session: login.session, server_version: login.server_version.to_string() }))
@@ -302,7 +303,8 @@ fn cluster(body: &[u8]) -> Result<Vec<Node>, WireError> {
 
 pub(super) fn check_node_count(nodes: usize) -> Result<(), WireError> {
     if nodes > MOST_NODES {
-        let (what, seen) = ("cluster metadata", format!("{nodes} nodes"));
+        let what = "cluster metadata";
+        let seen = format!("{nodes} nodes");
         return Err(WireError::Invalid { what, seen, expected: "at most 64 nodes" });
     }
     Ok(())

@@ -122,7 +122,8 @@ pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireErr
 /// Encodes the body of `request`, and leaves the header empty because it differs between the server
 /// versions.
 pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
-    let (mut tail, mut more) = (None, Vec::new());
+    let mut tail = None;
+    let mut more = Vec::new();
     let (operation, head) = match request {
         Request::Ping | Request::ClusterMetadata | Request::Streams => (OP_NON_REPLICATED, head(0)),
         Request::DescribeTopicOptions => {
@@ -139,7 +140,8 @@ pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
             (OP_NON_REPLICATED, cold(&body))
         }
         Request::Topic { stream, topic } => {
-            let (stream_id, topic_id) = (stream_id(stream)?, topic_id(topic)?);
+            let stream_id = stream_id(stream)?;
+            let topic_id = topic_id(topic)?;
             (OP_NON_REPLICATED, cold(&topics::GetTopicRequest { stream_id, topic_id }))
         }
         Request::CreateStream { stream } => {

@@ -16,7 +16,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber};
-use super::check::Checker;
+use super::check::RecordChecker;
 use super::command::Polled;
 
 pub use super::build::{Message, build_record, encode_header};
@@ -82,7 +82,8 @@ pub struct RecordError {
 
 /// Splits the records of a poll reply, and validates each.
 pub fn scan(records: &Bytes, verify: Verify) -> Result<Vec<Record>, RecordError> {
-    let (mut checker, mut found) = (Checker::new(records.len(), verify), Vec::new());
+    let mut checker = RecordChecker::new(records.len(), verify);
+    let mut found = Vec::new();
     while let Some(checked) = checker.next(records, drop)? {
         found.push(Record {
             blob: records.slice(checked.frames.clone()),
@@ -327,7 +328,8 @@ impl Relay {
 
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, next) = (self.first_offset(), self.next_offset());
+        let first = self.first_offset();
+        let next = self.next_offset();
         write!(f, "Record({first}..{next}, {} bytes)", self.len())
     }
 }

@@ -22,8 +22,8 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use self::scan::{Note, Notes, Seal};
 pub(crate) use self::scan::{PIECE, Scan, Scanned};
+use self::scan::{PrecomputedChecksum, RecordEntry, RunIndex};
 use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber};
 use super::checksum;
 use super::layout::wide;
@@ -45,36 +45,36 @@ pub struct Run {
     /// The frames of the first record without its header, followed by the other records with their
     /// headers.
     bytes: BytesMut,
-    front: Front,
-    notes: Notes,
+    front: FirstRecord,
+    index: RunIndex,
     next_offset: u64,
-    last: Tail,
+    last: LastRecord,
     /// The record before the last one. It is `None` if there is none, or if [`Run::without_last`]
     /// has been called.
-    before: Option<Tail>,
+    second_last: Option<LastRecord>,
 }
 
 /// Describes the first record of a run, whose header is no longer in the buffer.
 #[derive(Clone, Copy, Debug)]
-struct Front {
+struct FirstRecord {
     first_offset: u64,
     count: u32,
     origin_timestamp: u64,
     /// An upper bound for the timestamp deltas of the record's messages.
-    longest: u32,
+    max_timestamp_delta: u32,
     /// The length of the record's frames, in bytes.
     len: usize,
-    /// The index in [`Notes::lanes`] at which the saved checksum state of the record's frames
+    /// The index in [`RunIndex::lanes`] at which the saved checksum state of the record's frames
     /// begins.
     lanes_at: usize,
-    /// The index of the next record in [`Notes::later`].
+    /// The index of the next record in [`RunIndex::later`].
     next: usize,
 }
 
 /// The size of the first messages of a record: their number, their bytes, and their entries in
-/// [`Notes::lanes`].
+/// [`RunIndex::lanes`].
 #[derive(Default)]
-struct Head {
+struct RecordPrefix {
     count: u32,
     len: usize,
     lanes: usize,
@@ -83,7 +83,7 @@ struct Head {
 /// Describes one of the last two records of a run, so that the last can be read or dropped without
 /// a scan.
 #[derive(Clone, Copy, Debug)]
-struct Tail {
+struct LastRecord {
     first_offset: u64,
     /// The number of messages in the record, including any at its start that the poll did not
     /// return.
@@ -125,21 +125,30 @@ pub struct Runs {
     bytes: usize,
 }
 
-impl Front {
-    fn new(first_offset: u64, note: Note, next: usize) -> Front {
-        let Note { origin_timestamp, count, longest, len, lanes_at } = note;
-        let (len, lanes_at) = (wide(len), wide(lanes_at));
-        Front { first_offset, count, origin_timestamp, longest, len, lanes_at, next }
+impl FirstRecord {
+    fn new(first_offset: u64, entry: RecordEntry, next: usize) -> FirstRecord {
+        let RecordEntry { origin_timestamp, count, max_timestamp_delta, len, lanes_at } = entry;
+        let len = wide(len);
+        let lanes_at = wide(lanes_at);
+        FirstRecord {
+            first_offset,
+            count,
+            origin_timestamp,
+            max_timestamp_delta,
+            len,
+            lanes_at,
+            next,
+        }
     }
 
     /// Describes the record that follows this one in its run, if any.
-    fn following(&self, notes: &Notes) -> Option<Front> {
-        let note = notes.later.get(self.next)?;
-        Some(Front::new(self.next_offset(), *note, self.next.saturating_add(1)))
+    fn following(&self, index: &RunIndex) -> Option<FirstRecord> {
+        let entry = index.later.get(self.next)?;
+        Some(FirstRecord::new(self.next_offset(), *entry, self.next.saturating_add(1)))
     }
 
     /// Removes the record's first messages, whose size is `head`.
-    fn drop_head(&mut self, head: &Head) {
+    fn drop_head(&mut self, head: &RecordPrefix) {
         self.first_offset = self.first_offset.saturating_add(u64::from(head.count));
         self.count = self.count.saturating_sub(head.count);
         self.len = self.len.saturating_sub(head.len);
@@ -153,7 +162,10 @@ impl Front {
     /// The record's own origin timestamp and that of its newest message, or `None` if the latter
     /// overflows.
     fn span(&self) -> Option<(u64, u64)> {
-        Some((self.origin_timestamp, self.origin_timestamp.checked_add(self.longest.into())?))
+        Some((
+            self.origin_timestamp,
+            self.origin_timestamp.checked_add(self.max_timestamp_delta.into())?,
+        ))
     }
 
     /// The length of the record with its header, in bytes.
@@ -200,17 +212,17 @@ impl Run {
     /// Returns the message counts of the last record but one and of the last record. The reply may
     /// have ended within the last record.
     pub(crate) fn last_counts(&self) -> (Option<u32>, u32) {
-        (self.before.map(|before| before.count), self.last.count)
+        (self.second_last.map(|second_last| second_last.count), self.last.count)
     }
 
     /// Drops the last record. Returns `None` if it is the only one, or if this was called before.
     pub fn without_last(mut self) -> Option<Run> {
-        let before = self.before.take()?;
+        let second_last = self.second_last.take()?;
         let rest = self.bytes.len().checked_sub(self.last.len)?;
         self.bytes.truncate(rest);
-        self.notes.later.pop();
+        self.index.later.pop();
         self.next_offset = self.last.first_offset;
-        self.last = before;
+        self.last = second_last;
         Some(self)
     }
 
@@ -218,7 +230,7 @@ impl Run {
     pub fn from_offset(mut self, offset: u64) -> Option<Run> {
         while self.front.next_offset() <= offset {
             self.bytes.advance(self.front.len.min(self.bytes.len()));
-            self.open_next().then_some(())?;
+            self.advance_to_next_record().then_some(())?;
         }
         let dropped = offset.saturating_sub(self.front.first_offset);
         let dropped = u32::try_from(dropped).ok().filter(|dropped| *dropped > 0);
@@ -232,24 +244,24 @@ impl Run {
 
     /// The bytes of the run's index, which it needs in addition to the reply's buffer.
     pub(crate) fn overhead(&self) -> u64 {
-        u64::try_from(self.notes.size()).unwrap_or(u64::MAX)
+        u64::try_from(self.index.size()).unwrap_or(u64::MAX)
     }
 
     /// Iterates over the records, each with the position in the buffer at which its frames end.
-    fn records(&self) -> impl Iterator<Item = (Front, usize)> {
+    fn records(&self) -> impl Iterator<Item = (FirstRecord, usize)> {
         let mut next = Some((self.front, 0_usize));
         std::iter::from_fn(move || {
             let (record, at) = next?;
             let end = at.saturating_add(record.len);
             next = record
-                .following(&self.notes)
+                .following(&self.index)
                 .map(|record| (record, end.saturating_add(BATCH_HEADER_LEN)));
             Some((record, end))
         })
     }
 
-    fn head(&self, count: u32) -> Option<Head> {
-        let mut head = Head { count, ..Head::default() };
+    fn head(&self, count: u32) -> Option<RecordPrefix> {
+        let mut head = RecordPrefix { count, ..RecordPrefix::default() };
         for _ in 0..count {
             let frame = Frame::at(&self.bytes, head.len)?;
             head.len = frame.end;
@@ -259,8 +271,8 @@ impl Run {
     }
 
     /// Advances to the next record after the front one was removed. Returns false if there is none.
-    fn open_next(&mut self) -> bool {
-        let Some(front) = self.front.following(&self.notes) else { return false };
+    fn advance_to_next_record(&mut self) -> bool {
+        let Some(front) = self.front.following(&self.index) else { return false };
         self.front = front;
         self.bytes.advance(BATCH_HEADER_LEN.min(self.bytes.len()));
         true
@@ -319,7 +331,7 @@ fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageVie
 
 /// The records at the front of the queue that fit one send.
 #[derive(Debug, Default)]
-struct Plan {
+struct SendPlan {
     records: u32,
     count: u32,
     /// The length of all frames, in bytes.
@@ -332,12 +344,12 @@ struct Plan {
     runs: usize,
     /// If a part of the next run is sent too: the last record of that part, and the position at
     /// which it ends.
-    rest: Option<(Front, usize)>,
+    rest: Option<(FirstRecord, usize)>,
 }
 
-impl Plan {
+impl SendPlan {
     /// Adds a record to the batch if it stays within `limits`, and returns whether it did.
-    fn takes(&mut self, record: &Front, limits: &Limits) -> bool {
+    fn try_add(&mut self, record: &FirstRecord, limits: &Limits) -> bool {
         let len = self.len.saturating_add(record.len);
         let size = BATCH_HEADER_LEN.saturating_add(len);
         let count = self.count.saturating_add(record.count);
@@ -366,7 +378,8 @@ impl Plan {
             self.span = Some(span);
         }
         self.records = self.records.saturating_add(1);
-        (self.count, self.len) = (count, len);
+        self.count = count;
+        self.len = len;
         self.next_offset = record.next_offset();
         true
     }
@@ -410,22 +423,26 @@ impl Runs {
         let plan = self.plan(limits);
         let Some(run) = self.runs.front_mut() else { return Ok(None) };
         let batch = match plan.records {
-            0 => cut(run, limits)?,
-            1 => alone(run),
+            0 => split_first_record(run, limits)?,
+            1 => take_first_record(run),
             _ => self.merged(&plan),
         };
-        if self.runs.front_mut().is_some_and(|run| run.front.len == 0 && !run.open_next()) {
+        if self
+            .runs
+            .front_mut()
+            .is_some_and(|run| run.front.len == 0 && !run.advance_to_next_record())
+        {
             self.runs.pop_front();
         }
         self.bytes = self.runs.iter().map(|run| run.bytes.len()).sum();
         Ok(batch)
     }
 
-    fn plan(&self, limits: &Limits) -> Plan {
-        let mut plan = Plan::default();
+    fn plan(&self, limits: &Limits) -> SendPlan {
+        let mut plan = SendPlan::default();
         for run in self.runs.iter().take(PARTS_MOST) {
             for (record, end) in run.records() {
-                if !plan.takes(&record, limits) {
+                if !plan.try_add(&record, limits) {
                     return plan;
                 }
                 plan.rest = Some((record, end));
@@ -437,7 +454,7 @@ impl Runs {
     }
 
     /// Removes the records that `plan` has selected from the queue, and merges them into one batch.
-    fn merged(&mut self, plan: &Plan) -> Option<Batch> {
+    fn merged(&mut self, plan: &SendPlan) -> Option<Batch> {
         let (oldest, _) = plan.span?;
         let length = BATCH_HEADER_LEN.saturating_add(plan.len);
         let header = BatchHeader {
@@ -446,42 +463,48 @@ impl Runs {
             message_count: plan.count,
             ..BatchHeader::default()
         };
-        let mut merge = Merge::new(&header);
+        let mut merge = MergedBatch::new(&header);
         let first_offset = self.first_offset()?;
         for _ in 0..plan.runs {
             let Some(run) = self.runs.pop_front() else { break };
-            merge.settle(run.front, run.bytes, &run.notes);
+            merge.append_renumbered(run.front, run.bytes, &run.index);
         }
         if let Some((last, end)) = plan.rest
             && let Some(run) = self.runs.front_mut()
         {
-            merge.settle(run.front, run.bytes.split_to(end), &run.notes);
-            run.front = Front { len: 0, ..last };
+            merge.append_renumbered(run.front, run.bytes.split_to(end), &run.index);
+            run.front = FirstRecord { len: 0, ..last };
         }
         merge.batch(header, first_offset)
     }
 }
 
 /// Removes the front record from the run, as a batch of its own.
-fn alone(run: &mut Run) -> Option<Batch> {
-    let (front, seals) = (run.front, &run.notes.seals);
+fn take_first_record(run: &mut Run) -> Option<Batch> {
+    let front = run.front;
+    let precomputed = &run.index.precomputed;
     let frames = run.bytes.split_to(std::mem::take(&mut run.front.len));
     // Checksums are precomputed for whole records only. A record that has lost its first messages
     // starts at another offset, so the search finds none.
-    let seal = seals.binary_search_by_key(&front.first_offset, |seal| seal.first_offset);
-    renumbered_if_cut(front, frames, &run.notes, seal.ok().and_then(|at| seals.get(at).copied()))
+    let found = precomputed.binary_search_by_key(&front.first_offset, |entry| entry.first_offset);
+    renumbered_if_cut(
+        front,
+        frames,
+        &run.index,
+        found.ok().and_then(|at| precomputed.get(at).copied()),
+    )
 }
 
 /// Splits a batch off the first record, which is too large for one send. The rest of the record
 /// stays in the run.
-fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
+fn split_first_record(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
     let mut count = run.front.count.min(limits.messages.max(1));
     loop {
         let Some(head) = run.head(count) else { return Ok(None) };
         if BATCH_HEADER_LEN.saturating_add(head.len) <= limits.bytes {
-            let record = Front { count, len: head.len, ..run.front };
+            let record = FirstRecord { count, len: head.len, ..run.front };
             run.front.drop_head(&head);
-            return Ok(renumbered_if_cut(record, run.bytes.split_to(head.len), &run.notes, None));
+            return Ok(renumbered_if_cut(record, run.bytes.split_to(head.len), &run.index, None));
         }
         if count == 1 {
             return Err(run.front.first_offset);
@@ -492,10 +515,10 @@ fn cut(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
 
 /// One record as a batch. Its frames are unchanged unless its first messages were removed.
 fn renumbered_if_cut(
-    record: Front,
+    record: FirstRecord,
     frames: BytesMut,
-    notes: &Notes,
-    seal: Option<Seal>,
+    index: &RunIndex,
+    known_checksum: Option<PrecomputedChecksum>,
 ) -> Option<Batch> {
     let length = BATCH_HEADER_LEN.saturating_add(frames.len());
     let header = BatchHeader {
@@ -504,23 +527,23 @@ fn renumbered_if_cut(
         message_count: record.count,
         ..BatchHeader::default()
     };
-    if let Some(Seal { checksum, last, .. }) = seal {
+    if let Some(PrecomputedChecksum { checksum, last, .. }) = known_checksum {
         let header = BatchHeader { batch_checksum: checksum, ..header };
         let relay = Relay::merged(frames.freeze(), Vec::new(), header, record.first_offset);
         let origin_timestamp = record.origin_timestamp;
         return Some(Batch { relay, records: 1, origin_timestamp, last });
     }
-    let mut merge = Merge::new(&header);
+    let mut merge = MergedBatch::new(&header);
     match Frame::at(&frames, 0)?.offset_delta {
         0 => merge.keep(frames),
         _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.keep(frames),
-        _ => merge.settle(record, frames, notes),
+        _ => merge.append_renumbered(record, frames, index),
     }
     merge.batch(header, record.first_offset)
 }
 
 /// A merged batch under construction.
-struct Merge {
+struct MergedBatch {
     /// The origin timestamp of the batch, which is the oldest of its records.
     oldest: u64,
     sum: BatchChecksum,
@@ -532,11 +555,12 @@ struct Merge {
     last: usize,
 }
 
-impl Merge {
+impl MergedBatch {
     /// Starts a batch. `header` must be complete except for its checksum.
-    fn new(header: &BatchHeader) -> Merge {
-        let (sum, parts) = (BatchChecksum::new(header), VecDeque::new());
-        Merge { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
+    fn new(header: &BatchHeader) -> MergedBatch {
+        let sum = BatchChecksum::new(header);
+        let parts = VecDeque::new();
+        MergedBatch { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
     }
 
     /// Adds the frames of one record unchanged. Their offset deltas must already start at 0.
@@ -553,25 +577,33 @@ impl Merge {
 
     /// Adds `record`, whose frames start `bytes`, and the records that follow it there. Their
     /// frames are renumbered in place, and the batch headers between them are left out.
-    fn settle(&mut self, mut record: Front, mut bytes: BytesMut, notes: &Notes) {
-        let (mut from, mut to) = (0, 0);
+    fn append_renumbered(
+        &mut self,
+        mut record: FirstRecord,
+        mut bytes: BytesMut,
+        index: &RunIndex,
+    ) {
+        let mut from = 0;
+        let mut to = 0;
         loop {
             if from != to {
                 bytes.copy_within(from..from + record.len, to);
             }
             let later = record.origin_timestamp.saturating_sub(self.oldest);
             let later = u32::try_from(later).unwrap_or(u32::MAX);
-            let lanes = notes.lanes.get(record.lanes_at..).unwrap_or_default();
+            let lanes = index.lanes.get(record.lanes_at..).unwrap_or_default();
             let renumber = Renumber { first: self.count, later, lanes };
             self.last = renumber.apply(&mut bytes[to..to + record.len], &mut self.sum);
             self.count = self.count.saturating_add(record.count);
             self.records = self.records.saturating_add(1);
-            (from, to) = (from + record.len + BATCH_HEADER_LEN, to + record.len);
-            let Some(next) = record.following(notes).filter(|_| from < bytes.len()) else { break };
+            from += record.len + BATCH_HEADER_LEN;
+            to += record.len;
+            let Some(next) = record.following(index).filter(|_| from < bytes.len()) else { break };
             record = next;
             if record.len > SMALL_RECORD {
                 self.parts.push_back(bytes.split_to(from).freeze().slice(..to));
-                (from, to) = (0, 0);
+                from = 0;
+                to = 0;
             }
         }
         bytes.truncate(to);
@@ -581,7 +613,8 @@ impl Merge {
     fn batch(mut self, header: BatchHeader, first_offset: u64) -> Option<Batch> {
         let header = BatchHeader { batch_checksum: self.sum.finish(&header, None), ..header };
         let relay = Relay::merged(self.parts.pop_front()?, self.parts.into(), header, first_offset);
-        let (records, last) = (self.records, self.last);
+        let records = self.records;
+        let last = self.last;
         Some(Batch { relay, records, origin_timestamp: header.origin_timestamp, last })
     }
 }

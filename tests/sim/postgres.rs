@@ -9,7 +9,7 @@ mod troubles;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ingest::postgres_cdc::setup::fixture::{Fake, error};
-use crate::ingest::postgres_cdc::setup::{QueryRequest, Session as Which};
+use crate::ingest::postgres_cdc::setup::{QueryRequest, Session as SessionKind};
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::startup::{ServerInfo, StartupError};
@@ -247,7 +247,7 @@ impl Postgres {
 
     fn query(&mut self, agenda: &mut Agenda, number: u64, sql: String) {
         let Some(session) = self.sessions.get(&number) else { return };
-        let on = if session.replication { Which::Replication } else { Which::Query };
+        let on = if session.replication { SessionKind::Replication } else { SessionKind::Query };
         let answer = match self.ask(&QueryRequest { on, sql, within: None }) {
             Asked::Answer(answer) => answer,
             Asked::Create(slot) => return self.create_slot(agenda, number, slot),

@@ -16,7 +16,7 @@ use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
 use crate::shard::client::{
-    Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
+    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
@@ -80,7 +80,7 @@ struct Link {
 #[derive(Default)]
 pub struct Wires {
     links: BTreeMap<u64, Link>,
-    memories: Vec<((Owner, usize), Memory)>,
+    session_caches: Vec<((Owner, usize), SessionCache)>,
     last: u64,
 }
 
@@ -98,16 +98,22 @@ impl Wires {
         (cluster, plan): (usize, &ClusterPlan),
         wanted: Option<&str>,
     ) {
-        let known = self.memories.iter().find(|(of, _)| *of == (owner, cluster));
-        let memory = known.map(|(_, memory)| memory.clone()).unwrap_or_else(|| {
-            self.memories.push(((owner, cluster), Memory::default()));
-            self.memories[self.memories.len() - 1].1.clone()
-        });
+        let known = self.session_caches.iter().find(|(of, _)| *of == (owner, cluster));
+        let session_cache =
+            known.map(|(_, session_cache)| session_cache.clone()).unwrap_or_else(|| {
+                self.session_caches.push(((owner, cluster), SessionCache::default()));
+                self.session_caches[self.session_caches.len() - 1].1.clone()
+            });
         let (plan, mut rng) = (Arc::new(plan.clone()), world.rng.fork());
         let entropy = Box::new(move |bytes: &mut [u8]| rng.fill(bytes));
         let node = wanted.map(Arc::from);
-        let client =
-            Client::new(ClientOptions { conn, cluster: plan.clone(), node, memory, entropy });
+        let client = Client::new(ClientOptions {
+            conn,
+            cluster: plan.clone(),
+            node,
+            session_cache,
+            entropy,
+        });
         self.last += 1;
         let (number, (sockets, sends, timer_at)) = (self.last, Default::default());
         let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
@@ -142,7 +148,7 @@ impl Wires {
         }
         self.drive(world, number, |link, world| {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
-            link.client.request(now(world), (ticket, request), limit, timeout);
+            link.client.request(now(world), ticket, request, limit, timeout);
         });
     }
 
@@ -174,7 +180,7 @@ impl Wires {
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         self.drive(world, number, |link, world| {
-            link.client.call(now(world), (ticket, call), limit, timeout);
+            link.client.call(now(world), ticket, call, limit, timeout);
         });
     }
 
@@ -275,26 +281,26 @@ impl Link {
         self.sockets.iter().filter_map(|(id, socket)| Some((*id, socket.as_ref()?)))
     }
 
-    fn perform(&mut self, world: &mut World, output: Output) {
+    fn perform(&mut self, world: &mut World, output: ClientOutput) {
         match output {
-            Output::Open { socket, address } => self.open(world, socket, address),
-            Output::Write { socket, number, frame } => {
+            ClientOutput::Open { socket, address } => self.open(world, socket, address),
+            ClientOutput::Write { socket, number, frame } => {
                 self.client.handle_written(now(world), socket, number, true);
                 self.submit(world, socket, &frame);
             }
-            Output::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
-            Output::Event(event) => {
+            ClientOutput::Reset { socket } => self.end(world, socket, ConnFailure::Closed),
+            ClientOutput::Event(event) => {
                 if let Input::Replied { ticket, .. } = &event {
                     self.sends.remove(ticket).inspect(Sending::assert_unchanged);
                 }
                 world.agenda.later(0, Agendum::News(self.owner, event));
             }
-            Output::ConnEvent(event) => {
+            ClientOutput::ConnEvent(event) => {
                 if let Owner::Shard(shard) = self.owner {
                     world.agenda.later(0, Agendum::Conn(shard, event));
                 }
             }
-            Output::Stray { .. } | Output::NodeUnreachable(_) => {}
+            ClientOutput::Stray { .. } | ClientOutput::NodeUnreachable(_) => {}
         }
     }
 
@@ -365,7 +371,7 @@ impl Link {
         let header: HeaderBytes = head.try_into().expect("a header");
         if socket.is_open {
             let wanted = self.client.handle_header(now(world), id, &header);
-            if let Body::Read(read) | Body::Start { read, .. } = wanted {
+            if let BodyAction::Read(read) | BodyAction::Start { read, .. } = wanted {
                 let mut body = body;
                 body.truncate(read);
                 self.client.handle_body(now(world), id, body);

@@ -3,9 +3,9 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{Front, Run, SMALL_RECORD, Tail};
+use super::{FirstRecord, LastRecord, Run, SMALL_RECORD};
 use crate::iggy_wire::blob::BATCH_HEADER_LEN;
-use crate::iggy_wire::check::{Checked, Checker};
+use crate::iggy_wire::check::{CheckedRecord, RecordChecker};
 use crate::iggy_wire::checksum::Lanes;
 use crate::iggy_wire::command::Polled;
 use crate::iggy_wire::record::{RecordError, Verify};
@@ -16,14 +16,14 @@ pub(crate) const PIECE: usize = 256 * 1024;
 
 /// The index entry of one record. Lengths have 32 bits, like that of a reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Note {
+pub(super) struct RecordEntry {
     pub origin_timestamp: u64,
     pub count: u32,
     /// An upper bound for the timestamp deltas of the record's messages.
-    pub longest: u32,
+    pub max_timestamp_delta: u32,
     /// The length of the record's frames, in bytes.
     pub len: u32,
-    /// The index in [`Notes::lanes`] at which the saved checksum state of the record's frames
+    /// The index in [`RunIndex::lanes`] at which the saved checksum state of the record's frames
     /// begins.
     pub lanes_at: u32,
 }
@@ -31,7 +31,7 @@ pub(super) struct Note {
 /// What is precomputed for a large record, so that it can be sent whole without another pass over
 /// its frames.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seal {
+pub(super) struct PrecomputedChecksum {
     pub first_offset: u64,
     /// The batch checksum of the outgoing header.
     pub checksum: u64,
@@ -41,21 +41,21 @@ pub(super) struct Seal {
 
 /// The index of a run: what it knows about its records without reading them again.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct RunIndex {
     /// The records after the first.
-    pub later: Vec<Note>,
+    pub later: Vec<RecordEntry>,
     /// The precomputed checksums of the records above [`SMALL_RECORD`], in offset order. Smaller
     /// records are usually merged, which needs a new checksum anyway.
-    pub seals: Vec<Seal>,
+    pub precomputed: Vec<PrecomputedChecksum>,
     /// The intermediate checksum state of the frames, with which renumbering updates a checksum
     /// without reading the payload. It is empty if the checksums were not verified.
     pub lanes: Vec<Lanes>,
 }
 
-impl Notes {
+impl RunIndex {
     /// The memory that the index takes, in bytes.
     pub fn size(&self) -> usize {
-        size_of_val(&*self.later) + size_of_val(&*self.seals) + size_of_val(&*self.lanes)
+        size_of_val(&*self.later) + size_of_val(&*self.precomputed) + size_of_val(&*self.lanes)
     }
 }
 
@@ -63,13 +63,13 @@ impl Notes {
 /// gap in the offsets.
 #[derive(Debug)]
 pub(crate) struct Scan {
-    checker: Checker,
-    notes: Notes,
-    /// The index in [`Notes::lanes`] at which the entries of the next record will begin.
+    checker: RecordChecker,
+    index: RunIndex,
+    /// The index in [`RunIndex::lanes`] at which the entries of the next record will begin.
     lanes_at: usize,
-    first: Option<Front>,
-    last: Option<Tail>,
-    before: Option<Tail>,
+    first: Option<FirstRecord>,
+    last: Option<LastRecord>,
+    second_last: Option<LastRecord>,
     /// The offset after the last indexed record. `end` is the position in the reply at which that
     /// record ends.
     next_offset: u64,
@@ -89,48 +89,65 @@ pub(crate) struct Scanned {
 impl Scan {
     /// Starts a pass over `len` bytes of records.
     pub fn new(len: usize, verify: Verify) -> Scan {
-        let (notes, first, last, before) = Default::default();
-        let checker = Checker::new(len, verify);
-        let (lanes_at, next_offset, end, messages) = (0, 0, 0, 0);
-        Scan { checker, notes, lanes_at, first, last, before, next_offset, end, messages }
+        Scan {
+            checker: RecordChecker::new(len, verify),
+            index: RunIndex::default(),
+            lanes_at: 0,
+            first: None,
+            last: None,
+            second_last: None,
+            next_offset: 0,
+            end: 0,
+            messages: 0,
+        }
     }
 
     /// Validates the records that have become complete. `arrived` is everything so far, from the
     /// first byte of the first record. After an error, the scan must be discarded.
     pub fn advance(&mut self, arrived: &[u8]) -> Result<(), RecordError> {
-        while let Some(record) = self.checker.next(arrived, |it| self.notes.lanes.push(it))? {
+        while let Some(record) = self.checker.next(arrived, |lanes| self.index.lanes.push(lanes))? {
             let is_next = record.frames.start == self.end + BATCH_HEADER_LEN
                 && (self.first.is_none() || record.first_offset() == self.next_offset);
             if is_next {
-                self.note(&record);
+                self.add_to_index(&record);
             }
             self.messages = self.messages.saturating_add(record.header.message_count.into());
         }
         Ok(())
     }
 
-    fn note(&mut self, record: &Checked) {
-        let (len, first_offset) = (record.frames.len(), record.first_offset());
-        let (origin_timestamp, count) =
-            (record.header.origin_timestamp, record.header.message_count);
-        let lanes_at = std::mem::replace(&mut self.lanes_at, self.notes.lanes.len());
-        let [lanes_at, short_len] = [lanes_at, len].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
-        let longest = record.longest;
-        let note = Note { origin_timestamp, count, longest, len: short_len, lanes_at };
+    fn add_to_index(&mut self, record: &CheckedRecord) {
+        let len = record.frames.len();
+        let first_offset = record.first_offset();
+        let origin_timestamp = record.header.origin_timestamp;
+        let count = record.header.message_count;
+        let lanes_at = std::mem::replace(&mut self.lanes_at, self.index.lanes.len());
+        let [lanes_at, short_len] =
+            [lanes_at, len].map(|value| u32::try_from(value).unwrap_or(u32::MAX));
+        let max_timestamp_delta = record.max_timestamp_delta;
+        let entry =
+            RecordEntry { origin_timestamp, count, max_timestamp_delta, len: short_len, lanes_at };
         match self.first {
-            None => self.first = Some(Front::new(first_offset, note, 0)),
-            Some(_) => self.notes.later.push(note),
+            None => self.first = Some(FirstRecord::new(first_offset, entry, 0)),
+            Some(_) => self.index.later.push(entry),
         }
         let frame = len - record.last;
         // A record without its first messages will be renumbered, so a precomputed checksum would
         // be wrong.
         if len > SMALL_RECORD && record.first_delta == 0 {
             let checksum = self.checker.sum.finish(&record.header.onward(), None);
-            self.notes.seals.push(Seal { first_offset, checksum, last: frame });
+            self.index.precomputed.push(PrecomputedChecksum {
+                first_offset,
+                checksum,
+                last: frame,
+            });
         }
-        let (count, len) = (record.first_delta.saturating_add(count), BATCH_HEADER_LEN + len);
-        self.before = self.last.replace(Tail { first_offset, count, origin_timestamp, len, frame });
-        (self.next_offset, self.end) = (record.next_offset(), record.frames.end);
+        let count = record.first_delta.saturating_add(count);
+        let len = BATCH_HEADER_LEN + len;
+        self.second_last =
+            self.last.replace(LastRecord { first_offset, count, origin_timestamp, len, frame });
+        self.next_offset = record.next_offset();
+        self.end = record.frames.end;
     }
 }
 
@@ -149,10 +166,12 @@ impl Polled {
         scanned: Option<Box<Scanned>>,
     ) -> Result<Option<Run>, RecordError> {
         let records = std::mem::take(&mut self.records);
-        let scanned = scanned.filter(|it| it.records.as_ptr_range() == records.as_ptr_range());
-        let mut scan = scanned.map_or_else(|| Scan::new(records.len(), verify), |it| it.scan);
+        let scanned =
+            scanned.filter(|scanned| scanned.records.as_ptr_range() == records.as_ptr_range());
+        let mut scan =
+            scanned.map_or_else(|| Scan::new(records.len(), verify), |scanned| scanned.scan);
         scan.advance(&records)?;
-        let Scan { notes, first, last, before, next_offset, end, messages, .. } = scan;
+        let Scan { index, first, last, second_last, next_offset, end, messages, .. } = scan;
         if messages != u64::from(self.count) {
             let offset = first.map_or(0, |first| first.first_offset);
             let why =
@@ -166,7 +185,7 @@ impl Polled {
             records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
         bytes.truncate(end);
         bytes.advance(BATCH_HEADER_LEN);
-        Ok(Some(Run { bytes, front, notes, next_offset, last, before }))
+        Ok(Some(Run { bytes, front, index, next_offset, last, second_last }))
     }
 }
 

@@ -33,7 +33,8 @@ impl Addresses {
     /// Records the list of nodes that the server at `home` returned. If the list has changed, all
     /// candidates are chosen anew.
     pub fn handle_roster(&mut self, roster: &[Replica], home: &Place) {
-        let advertised = roster.iter().map(|it| (it.id, address_of(&it.node, home))).collect();
+        let advertised =
+            roster.iter().map(|replica| (replica.id, address_of(&replica.node, home))).collect();
         if advertised != self.advertised {
             *self = Addresses { advertised, ..Addresses::default() };
         }

@@ -18,13 +18,13 @@
 use std::time::Duration;
 
 use super::SocketId;
-use super::login::Login;
-use super::routes::{Partition, Primary};
-use super::socket::{Answer, Flight, Owner};
+use super::login::LoginState;
+use super::routes::{Primary, TopicPartition};
+use super::socket::{PendingRequest, RawReply, ReplyRecipient};
 use crate::batch::TopicName;
 use crate::iggy_wire::encode::Outgoing;
 use crate::iggy_wire::frame::HEADER_LEN;
-use crate::iggy_wire::management::{self, Call as Asked};
+use crate::iggy_wire::management::{self, Call as CallRequest};
 use crate::iggy_wire::v010::{Context, PollLimits, Stamps};
 use crate::iggy_wire::{Request, SendTo, ServerError, WireError};
 use crate::shard::event::{Failure, Ticket};
@@ -35,27 +35,27 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result that a call reports to its caller.
-pub(super) type Ending = Result<management::Answer, Failure>;
+pub(super) type CallResult = Result<management::Answer, Failure>;
 
-pub(super) enum Next {
+pub(super) enum RetryDecision {
     Retry,
-    Report(Ending),
+    Report(CallResult),
 }
 
-pub(super) struct Call {
-    request: Asked,
+pub(super) struct RoutedCall {
+    request: CallRequest,
     reply_limit: u32,
     timeout: Duration,
     /// The partition, if the call must go to its primary. A balanced send names partition 0 until
     /// its real partition is chosen.
-    pub partition: Option<Partition>,
+    pub partition: Option<TopicPartition>,
     /// The node to which the latest attempt went.
     pub primary: Option<Primary>,
     /// The next attempt begins no earlier than `retry_at`, and none begins after `give_up_at`.
     pub retry_at: Millis,
     pub give_up_at: Millis,
     /// The latest attempt was refused because the node was serving too many polls.
-    pub lacks_room: bool,
+    pub was_over_poll_quota: bool,
     retries: u32,
     /// The header fields of the latest attempt. All attempts name the same incarnation of the
     /// partition as the first, so that a retry cannot reach a recreated topic.
@@ -67,26 +67,33 @@ pub(super) struct Call {
     is_unknown: bool,
 }
 
-impl Call {
-    pub fn new(now: Millis, request: Asked, reply_limit: u32, timeout: Duration) -> Call {
+impl RoutedCall {
+    pub fn new(
+        now: Millis,
+        request: CallRequest,
+        reply_limit: u32,
+        timeout: Duration,
+    ) -> RoutedCall {
         let partition = match &request {
-            Asked::Plain(
+            CallRequest::Plain(
                 Request::Poll { stream, topic, partition: id, .. }
                 | Request::Send { stream, topic, to: SendTo::Partition(id), .. },
             )
-            | Asked::Offset { stream, topic, partition: id, .. }
-            | Asked::StoreOffset { stream, topic, partition: id, .. }
-            | Asked::FirstSince { stream, topic, partition: id, .. } => Some((stream, topic, *id)),
-            Asked::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
+            | CallRequest::Offset { stream, topic, partition: id, .. }
+            | CallRequest::StoreOffset { stream, topic, partition: id, .. }
+            | CallRequest::FirstSince { stream, topic, partition: id, .. } => {
+                Some((stream, topic, *id))
+            }
+            CallRequest::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
                 Some((stream, topic, 0))
             }
             _ => None,
         };
-        let partition = partition.map(|(stream, topic, id)| Partition {
+        let partition = partition.map(|(stream, topic, id)| TopicPartition {
             id,
             topic: TopicName { stream: stream.clone(), topic: topic.clone() },
         });
-        Call {
+        RoutedCall {
             request,
             reply_limit,
             timeout,
@@ -94,7 +101,7 @@ impl Call {
             primary: None,
             retry_at: now,
             give_up_at: now + timeout,
-            lacks_room: false,
+            was_over_poll_quota: false,
             retries: 0,
             stamps: None,
             frame: None,
@@ -109,8 +116,10 @@ impl Call {
 
     /// If the call is a poll, the socket on which its latest attempt went.
     pub fn polled_socket(&self) -> Option<SocketId> {
-        let is_poll =
-            matches!(self.request, Asked::Plain(Request::Poll { .. }) | Asked::FirstSince { .. });
+        let is_poll = matches!(
+            self.request,
+            CallRequest::Plain(Request::Poll { .. }) | CallRequest::FirstSince { .. }
+        );
         self.primary.as_ref().filter(|_| is_poll).map(|primary| primary.socket)
     }
 
@@ -119,7 +128,7 @@ impl Call {
     }
 
     pub fn is_balanced(&self) -> bool {
-        matches!(self.request, Asked::Plain(Request::Send { to: SendTo::Balanced, .. }))
+        matches!(self.request, CallRequest::Plain(Request::Send { to: SendTo::Balanced, .. }))
     }
 
     pub fn is_metadata_change(&self) -> bool {
@@ -132,10 +141,11 @@ impl Call {
 
     /// Sets the partition of a send that may go to any partition.
     pub fn choose(&mut self, id: u32) {
-        if let (Asked::Plain(Request::Send { to, .. }), Some(partition)) =
+        if let (CallRequest::Plain(Request::Send { to, .. }), Some(partition)) =
             (&mut self.request, &mut self.partition)
         {
-            (*to, partition.id) = (SendTo::Partition(id), id);
+            *to = SendTo::Partition(id);
+            partition.id = id;
         }
     }
 
@@ -144,19 +154,25 @@ impl Call {
     pub fn attempt(
         &mut self,
         ticket: Ticket,
-        login: &mut Login,
-    ) -> Result<(u64, Outgoing, Flight), WireError> {
+        login: &mut LoginState,
+    ) -> Result<(u64, Outgoing, PendingRequest), WireError> {
         let (stamps, frame) = match self.stamps.zip(self.frame.take()) {
             Some(identical) if self.is_unknown => identical,
             _ => self.encode(login)?,
         };
-        (self.stamps, self.frame) = (Some(stamps), (!self.is_read()).then(|| frame.clone()));
+        self.stamps = Some(stamps);
+        self.frame = (!self.is_read()).then(|| frame.clone());
         let expect = self.request.expected();
-        let flight = Flight::new(Owner::Call(ticket), expect, self.reply_limit, self.timeout);
-        Ok((stamps.envelope.number, frame, flight.with_resend(self.frame.clone())))
+        let pending = PendingRequest::new(
+            ReplyRecipient::Call(ticket),
+            expect,
+            self.reply_limit,
+            self.timeout,
+        );
+        Ok((stamps.envelope.number, frame, pending.with_resend(self.frame.clone())))
     }
 
-    fn encode(&self, login: &mut Login) -> Result<(Stamps, Outgoing), WireError> {
+    fn encode(&self, login: &mut LoginState) -> Result<(Stamps, Outgoing), WireError> {
         let routed = self.primary.as_ref().map_or(Context::default(), |primary| primary.context);
         let stamps = Stamps {
             envelope: login.next(self.is_read()),
@@ -174,7 +190,7 @@ impl Call {
     /// Decodes the reply to the latest attempt.
     pub fn handle_answer(
         &mut self,
-        answer: Answer,
+        answer: RawReply,
     ) -> Result<Result<management::Answer, ServerError>, WireError> {
         let stamps = self.stamps.expect("a call that is answered was sent");
         let mark = answer.mark.filter(|_| !self.is_read());
@@ -188,8 +204,8 @@ impl Call {
     }
 
     /// Decides whether to retry after the server has refused the call, or the query for its route.
-    pub fn handle_refusal(&mut self, now: Millis, error: ServerError) -> Next {
-        let report = |code| Next::Report(Err(Failure::Refused(code)));
+    pub fn handle_refusal(&mut self, now: Millis, error: ServerError) -> RetryDecision {
+        let report = |code| RetryDecision::Report(Err(Failure::Refused(code)));
         let is_moved = error.code == ServerError::NOT_PRIMARY && self.partition.is_some();
         let is_unsure = error.is_unknown_outcome() || error.code == ServerError::SHARD_SILENT;
         self.is_unknown |= !self.is_read() && (is_unsure || error.code == ServerError::TOO_OLD);
@@ -199,8 +215,8 @@ impl Call {
         if !error.is_passing() {
             return report(error.code);
         }
-        self.lacks_room = error.code == ServerError::TOO_MANY_POLLS;
-        let is_busy = self.lacks_room || error.code == ServerError::LIFECYCLE_BUSY;
+        self.was_over_poll_quota = error.code == ServerError::TOO_MANY_POLLS;
+        let is_busy = self.was_over_poll_quota || error.code == ServerError::LIFECYCLE_BUSY;
         if !self.is_unknown && !is_moved && !is_busy {
             return report(ServerError::NOT_ACCEPTED);
         }
@@ -208,18 +224,19 @@ impl Call {
         if is_moved && self.retries == 1 {
             self.retry_at = now;
         }
-        Next::Retry
+        RetryDecision::Retry
     }
 
     /// Delays the next attempt, twice as long as the previous one.
     pub fn pause(&mut self, now: Millis) {
         let pause = (FIRST_PAUSE * (1 << self.retries.min(8))).min(LONGEST_PAUSE);
-        (self.retry_at, self.retries) = (now + pause, self.retries + 1);
+        self.retry_at = now + pause;
+        self.retries += 1;
     }
 
     /// The result for the caller. If an attempt may have been executed, a success or a refusal of a
     /// later attempt becomes "outcome unknown".
-    pub fn into_result(self, result: Ending) -> Ending {
+    pub fn into_result(self, result: CallResult) -> CallResult {
         match result {
             Ok(_) | Err(Failure::Refused(_)) if self.is_unknown => {
                 Err(Failure::Refused(ServerError::UNKNOWN_OUTCOME))

@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::call::{Call, Ending, Next};
-use super::pool::Pool;
-use super::routes::{Located, Partition, Routes};
-use super::socket::{Answer, Owner};
-use super::waits::Waits;
-use super::{Home, Output, SocketId, malformed, unencodable};
+use super::call::{CallResult, RetryDecision, RoutedCall};
+use super::pool::SocketPool;
+use super::routes::{PrimaryLookup, Routes, TopicPartition};
+use super::socket::{RawReply, ReplyRecipient};
+use super::waits::LongPolls;
+use super::{ClientOutput, HomeNode, SocketId, malformed, unencodable};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{ServerError, WireError};
@@ -31,27 +31,33 @@ const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED 
 const NO_SESSION: u8 = 1;
 
 /// The result of handling an event. An error ends the client.
-type Outcome = Result<(), ConnFailure>;
+type ClientResult = Result<(), ConnFailure>;
 
-pub(super) struct Calls {
+pub(super) struct CallRouter {
     routes: Routes,
-    calls: BTreeMap<Ticket, Call>,
+    calls: BTreeMap<Ticket, RoutedCall>,
     /// The calls that wait for their first attempt or for a retry, oldest first.
     waiting: Vec<Ticket>,
     /// For each partition, the one write that is in progress.
-    writers: BTreeMap<Partition, Ticket>,
-    waits: Waits,
+    active_writes: BTreeMap<TopicPartition, Ticket>,
+    waits: LongPolls,
     /// The earliest time at which a waiting call is to be retried or given up.
     wake_at: Option<Millis>,
 }
 
-impl Calls {
-    pub fn new(home: Home) -> Calls {
-        let (calls, waiting, writers, waits, wake_at) = Default::default();
-        Calls { routes: Routes::new(home), calls, waiting, writers, waits, wake_at }
+impl CallRouter {
+    pub fn new(home: HomeNode) -> CallRouter {
+        CallRouter {
+            routes: Routes::new(home),
+            calls: BTreeMap::new(),
+            waiting: Vec::new(),
+            active_writes: BTreeMap::new(),
+            waits: LongPolls::default(),
+            wake_at: None,
+        }
     }
 
-    pub fn home(&self) -> &Home {
+    pub fn home(&self) -> &HomeNode {
         &self.routes.home
     }
 
@@ -64,12 +70,12 @@ impl Calls {
     }
 
     /// Fails all calls and long polls as lost, because the client ends.
-    pub fn abandon(self, pool: &mut Pool) {
-        pool.lost.extend(self.calls.into_keys());
+    pub fn abandon(self, pool: &mut SocketPool) {
+        pool.lost_calls.extend(self.calls.into_keys());
         self.waits.abandon(pool);
     }
 
-    pub fn wait(&mut self, now: Millis, command: WaitCommand, pool: &mut Pool) {
+    pub fn wait(&mut self, now: Millis, command: WaitCommand, pool: &mut SocketPool) {
         match command {
             WaitCommand::Cancel(id) => _ = self.waits.cancel(id, pool),
             WaitCommand::Start(wait) => {
@@ -82,14 +88,14 @@ impl Calls {
         }
     }
 
-    /// Queues a call. The next [`Calls::dispatch`] sends it if its node is known.
-    pub fn push(&mut self, ticket: Ticket, call: Call) {
+    /// Queues a call. The next [`CallRouter::dispatch`] sends it if its node is known.
+    pub fn push(&mut self, ticket: Ticket, call: RoutedCall) {
         self.calls.insert(ticket, call);
         self.waiting.push(ticket);
     }
 
     /// Sends the waiting calls that can be sent, and fails those that have waited for too long.
-    pub fn dispatch(&mut self, now: Millis, pool: &mut Pool) -> Outcome {
+    pub fn dispatch(&mut self, now: Millis, pool: &mut SocketPool) -> ClientResult {
         let mut tickets = std::mem::take(&mut self.waiting);
         let mut outcome = Ok(());
         tickets.retain(|ticket| {
@@ -101,11 +107,12 @@ impl Calls {
             })
         });
         self.waiting = tickets;
-        let due = |call: &Call| match call.retry_at > now {
+        let due = |call: &RoutedCall| match call.retry_at > now {
             true => call.retry_at.min(call.give_up_at),
             false => call.give_up_at,
         };
-        self.wake_at = self.waiting.iter().filter_map(|it| self.calls.get(it)).map(due).min();
+        self.wake_at =
+            self.waiting.iter().filter_map(|ticket| self.calls.get(ticket)).map(due).min();
         outcome
     }
 
@@ -115,13 +122,16 @@ impl Calls {
         &mut self,
         now: Millis,
         ticket: Ticket,
-        pool: &mut Pool,
+        pool: &mut SocketPool,
     ) -> Result<bool, WireError> {
         let Some(call) = self.calls.get_mut(&ticket) else { return Ok(false) };
         if now >= call.give_up_at {
             let partition = call.partition.as_ref().filter(|_| !call.is_unknown());
-            if let Some(cause) = partition.and_then(|it| self.routes.failure(it, pool)) {
-                pool.outputs.push_back(Output::ConnEvent(ConnEvent::NoPrimary(ticket, cause)));
+            if let Some(cause) =
+                partition.and_then(|partition| self.routes.failure(partition, pool))
+            {
+                pool.outputs
+                    .push_back(ClientOutput::ConnEvent(ConnEvent::NoPrimary(ticket, cause)));
             }
             self.finish(ticket, Err(Failure::Refused(NOT_ACCEPTED.code)), pool);
             return Ok(false);
@@ -135,32 +145,39 @@ impl Calls {
         }
         if let Some(partition) = &call.partition {
             if call.writes_partition()
-                && *self.writers.entry(partition.clone()).or_insert(ticket) != ticket
+                && *self.active_writes.entry(partition.clone()).or_insert(ticket) != ticket
             {
                 return Ok(true);
             }
             match self.routes.locate(now, partition, pool)? {
-                Located::At(primary) => call.primary = Some(primary),
-                Located::Pending => return Ok(true),
-                Located::Unreachable => {
-                    self.routes.doubt(partition, None);
+                PrimaryLookup::At(primary) => call.primary = Some(primary),
+                PrimaryLookup::Pending => return Ok(true),
+                PrimaryLookup::Unreachable => {
+                    self.routes.mark_stale(partition, None);
                     call.pause(now);
                     return Ok(true);
                 }
             }
         }
-        let socket = call.primary.as_ref().map_or(self.routes.home.socket, |it| it.socket);
-        let (number, frame, flight) = call.attempt(ticket, &mut pool.login)?;
-        pool.send(socket, number, frame, flight);
+        let socket =
+            call.primary.as_ref().map_or(self.routes.home.socket, |primary| primary.socket);
+        let (number, frame, pending) = call.attempt(ticket, &mut pool.login)?;
+        pool.send(socket, number, frame, pending);
         Ok(false)
     }
 
-    pub fn handle_answer(&mut self, now: Millis, answer: Answer, pool: &mut Pool) -> Outcome {
-        let owner = answer.owner.clone();
-        let (expect, number) = (answer.expect, answer.header.request);
+    pub fn handle_answer(
+        &mut self,
+        now: Millis,
+        answer: RawReply,
+        pool: &mut SocketPool,
+    ) -> ClientResult {
+        let recipient = answer.recipient.clone();
+        let expect = answer.expect;
+        let number = answer.header.request;
         let refusal = self.decode(now, answer, pool).map_err(|error| {
             let why = malformed(expect, number, error);
-            self.handle_failure(now, owner, Failure::Malformed(why.clone()), pool);
+            self.handle_failure(now, recipient, Failure::Malformed(why.clone()), pool);
             ConnFailure::Protocol(why)
         })?;
         match refusal.is_some_and(ServerError::is_unauthenticated) {
@@ -173,23 +190,23 @@ impl Calls {
     fn decode(
         &mut self,
         now: Millis,
-        answer: Answer,
-        pool: &mut Pool,
+        answer: RawReply,
+        pool: &mut SocketPool,
     ) -> Result<Option<ServerError>, WireError> {
-        if let Owner::Wait(id) = answer.owner {
+        if let ReplyRecipient::Wait(id) = answer.recipient {
             return self.waits.handle_answer(now, id, &answer, &mut self.routes, pool);
         }
-        if let Owner::Call(ticket) = answer.owner {
+        if let ReplyRecipient::Call(ticket) = answer.recipient {
             let Some(call) = self.calls.get_mut(&ticket) else { return Ok(None) };
             if call.is_metadata_change() {
-                pool.login.observe(&answer.header);
+                pool.login.advance_watermark(&answer.header);
             }
             let result = call.handle_answer(answer)?;
             let refusal = result.as_ref().err().copied();
             match result {
                 Ok(reply) => {
                     if let Some(socket) = call.polled_socket() {
-                        self.hand_over_room(now, socket);
+                        self.retry_oldest_refused_poll(now, socket);
                     }
                     self.finish(ticket, Ok(reply), pool);
                 }
@@ -198,19 +215,19 @@ impl Calls {
             return Ok(refusal);
         }
         let payload = outcome(&answer.header, answer.body)?;
-        match (&answer.owner, &payload) {
-            (Owner::Route(partition), Ok(payload)) => {
+        match (&answer.recipient, &payload) {
+            (ReplyRecipient::Route(partition), Ok(payload)) => {
                 if self.routes.handle_route(now, partition, Some(v010::reply::route(payload)?)) {
                     let other = ServerError { code: ServerError::OTHER_INCARNATION };
                     self.refuse_waiting(now, partition, other, pool);
                 }
             }
-            (Owner::Roster, Ok(payload)) => {
+            (ReplyRecipient::Roster, Ok(payload)) => {
                 self.routes.handle_roster(Some(&v010::roster(payload)?))
             }
             (_, Ok(_)) => {}
             (_, Err(error)) => {
-                self.handle_failure(now, answer.owner, Failure::Refused(error.code), pool);
+                self.handle_failure(now, answer.recipient, Failure::Refused(error.code), pool);
             }
         }
         Ok(payload.err())
@@ -218,10 +235,16 @@ impl Calls {
 
     /// Handles a timeout or a malformed reply of a call, or any failure of a request that the
     /// client made for itself.
-    pub fn handle_failure(&mut self, now: Millis, owner: Owner, failure: Failure, pool: &mut Pool) {
-        match owner {
-            Owner::Call(ticket) => self.finish(ticket, Err(failure), pool),
-            Owner::Route(partition) => {
+    pub fn handle_failure(
+        &mut self,
+        now: Millis,
+        recipient: ReplyRecipient,
+        failure: Failure,
+        pool: &mut SocketPool,
+    ) {
+        match recipient {
+            ReplyRecipient::Call(ticket) => self.finish(ticket, Err(failure), pool),
+            ReplyRecipient::Route(partition) => {
                 let error = match failure {
                     Failure::Refused(code) => ServerError { code },
                     _ => NOT_ACCEPTED,
@@ -236,9 +259,9 @@ impl Calls {
                 let error = if is_passing { NOT_ACCEPTED } else { error };
                 self.refuse_waiting(now, &partition, error, pool);
             }
-            Owner::Wait(id) => self.waits.finish(id, Err(failure), pool),
-            Owner::Roster => self.routes.handle_roster(None),
-            Owner::Ping | Owner::Logout | Owner::Query(_) => {}
+            ReplyRecipient::Wait(id) => self.waits.finish(id, Err(failure), pool),
+            ReplyRecipient::Roster => self.routes.handle_roster(None),
+            ReplyRecipient::Ping | ReplyRecipient::Logout | ReplyRecipient::Query(_) => {}
         }
     }
 
@@ -247,42 +270,50 @@ impl Calls {
         now: Millis,
         address: Arc<str>,
         error: ConnFailure,
-        pool: &mut Pool,
+        pool: &mut SocketPool,
     ) {
         self.routes.handle_dial_failure(now, address, error.clone());
-        pool.outputs.push_back(Output::NodeUnreachable(error));
+        pool.outputs.push_back(ClientOutput::NodeUnreachable(error));
     }
 
-    fn handle_refusal(&mut self, now: Millis, ticket: Ticket, error: ServerError, pool: &mut Pool) {
+    fn handle_refusal(
+        &mut self,
+        now: Millis,
+        ticket: Ticket,
+        error: ServerError,
+        pool: &mut SocketPool,
+    ) {
         let Some(call) = self.calls.get_mut(&ticket) else { return };
         match &call.partition {
             Some(partition) if error.needs_lookup() => self.routes.forget(partition),
             _ if error.code == ServerError::TOO_MANY_POLLS => {
-                if let Some(socket) = call.polled_socket().filter(|it| !pool.is_busy(*it)) {
-                    self.waits.give_way(socket, pool);
+                if let Some(socket) = call.polled_socket().filter(|socket| !pool.is_busy(*socket)) {
+                    self.waits.cancel_one_for_poll(socket, pool);
                 }
             }
             Some(partition) if error.is_passing() => {
-                let denier = call.primary.take().filter(|_| error.code == ServerError::NOT_PRIMARY);
-                self.routes.doubt(partition, denier);
+                let refusing_node =
+                    call.primary.take().filter(|_| error.code == ServerError::NOT_PRIMARY);
+                self.routes.mark_stale(partition, refusing_node);
             }
             _ => {}
         }
         match call.handle_refusal(now, error) {
-            Next::Retry => self.waiting.push(ticket),
-            Next::Report(result) => self.finish(ticket, result, pool),
+            RetryDecision::Retry => self.waiting.push(ticket),
+            RetryDecision::Report(result) => self.finish(ticket, result, pool),
         }
     }
 
     /// A poll has ended on this socket, so the node has room for another. Lets the oldest poll that
     /// it refused for lack of room retry at once.
-    fn hand_over_room(&mut self, now: Millis, socket: SocketId) {
+    fn retry_oldest_refused_poll(&mut self, now: Millis, socket: SocketId) {
         for ticket in &self.waiting {
             if let Some(call) = self.calls.get_mut(ticket)
-                && call.lacks_room
+                && call.was_over_poll_quota
                 && call.polled_socket() == Some(socket)
             {
-                (call.lacks_room, call.retry_at) = (false, now);
+                call.was_over_poll_quota = false;
+                call.retry_at = now;
                 return;
             }
         }
@@ -293,25 +324,28 @@ impl Calls {
     fn refuse_waiting(
         &mut self,
         now: Millis,
-        partition: &Partition,
+        partition: &TopicPartition,
         error: ServerError,
-        pool: &mut Pool,
+        pool: &mut SocketPool,
     ) {
         for ticket in self.waiting.clone() {
             let call = self.calls.get_mut(&ticket);
             if let Some(call) = call.filter(|call| call.partition.as_ref() == Some(partition))
-                && let Next::Report(result) = call.handle_refusal(now, error)
+                && let RetryDecision::Report(result) = call.handle_refusal(now, error)
             {
                 self.finish(ticket, result, pool);
             }
         }
     }
 
-    fn finish(&mut self, ticket: Ticket, result: Ending, pool: &mut Pool) {
+    fn finish(&mut self, ticket: Ticket, result: CallResult, pool: &mut SocketPool) {
         let Some(call) = self.calls.remove(&ticket) else { return };
-        let written = call.partition.as_ref().filter(|it| self.writers.get(it) == Some(&ticket));
+        let written = call
+            .partition
+            .as_ref()
+            .filter(|partition| self.active_writes.get(partition) == Some(&ticket));
         if let Some(partition) = written {
-            self.writers.remove(partition);
+            self.active_writes.remove(partition);
         }
         pool.reply(ticket, call.into_result(result));
     }

@@ -10,7 +10,7 @@ use crate::shard::event::ConnFailure;
 
 /// The most times that the handshake is repeated at one address. There are three reasons to repeat
 /// it: the old session is gone, the server speaks the other dialect, or the client id is used up.
-const MOST_REPEATS: u32 = 3;
+const MAX_HANDSHAKE_REPEATS: u32 = 3;
 
 /// How far the latest handshake has come.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub(super) enum Handshake {
     Repeat,
 }
 
-pub(super) struct Dial {
+pub(super) struct DialAttempt {
     /// Whether the attempt may log in and so create a session. If not, it only adds a socket to the
     /// existing session.
     pub may_log_in: bool,
@@ -37,22 +37,31 @@ pub(super) struct Dial {
     error: Option<ConnFailure>,
 }
 
-impl Dial {
-    pub fn new(address: Arc<str>, untried: VecDeque<Arc<str>>, may_log_in: bool) -> Dial {
-        Dial { may_log_in, address, handshake: Handshake::None, untried, repeats: 0, error: None }
+impl DialAttempt {
+    pub fn new(address: Arc<str>, untried: VecDeque<Arc<str>>, may_log_in: bool) -> DialAttempt {
+        DialAttempt {
+            may_log_in,
+            address,
+            handshake: Handshake::None,
+            untried,
+            repeats: 0,
+            error: None,
+        }
     }
 
     /// Chooses the address for the next try after a failure. If none is left, returns the error to
     /// report.
     pub fn handle_failure(&mut self, error: ConnFailure) -> Result<(), ConnFailure> {
         let handshake = std::mem::take(&mut self.handshake);
-        if matches!(handshake, Handshake::Repeat) && self.repeats < MOST_REPEATS {
+        if matches!(handshake, Handshake::Repeat) && self.repeats < MAX_HANDSHAKE_REPEATS {
             self.repeats += 1;
             return Ok(());
         }
         let error = self.error.take().filter(ConnFailure::is_refusal).unwrap_or(error);
         let Some(address) = self.untried.pop_front() else { return Err(error) };
-        (self.address, self.repeats, self.error) = (address, 0, Some(error));
+        self.address = address;
+        self.repeats = 0;
+        self.error = Some(error);
         Ok(())
     }
 }

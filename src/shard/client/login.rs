@@ -26,10 +26,10 @@ use crate::shard::event::ConnFailure;
 const READ_BIT: u64 = 1 << 63;
 /// The reason code with which a server rejects a login in a protocol version that it does not
 /// speak.
-const OTHER_PROTOCOL: u8 = 14;
+const EVICTION_UNKNOWN_PROTOCOL: u8 = 14;
 /// The reason codes which mean that a client id has no session and cannot get one, so that a new id
 /// is needed.
-const ID_IS_SPENT: [u8; 3] = [1, 7, 12];
+const EVICTIONS_NEEDING_NEW_ID: [u8; 3] = [1, 7, 12];
 
 /// Fills a buffer with random bytes that nobody can predict.
 pub(crate) type Entropy = Box<dyn FnMut(&mut [u8])>;
@@ -37,19 +37,19 @@ pub(crate) type Entropy = Box<dyn FnMut(&mut [u8])>;
 /// What the connections to one cluster on one thread remember across reconnects. Clones share the
 /// same state.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Rc<RefCell<Remembered>>);
+pub(crate) struct SessionCache(Rc<RefCell<CachedSessions>>);
 
 #[derive(Default)]
-struct Remembered {
+struct CachedSessions {
     /// The dialect to try first.
     dialect: Dialect,
     /// Sessions that were not logged out. A new client takes one over, and an ending client adds at
     /// most one.
-    sessions: Vec<Identity>,
+    sessions: Vec<SessionIdentity>,
 }
 
 #[derive(Clone)]
-struct Identity {
+struct SessionIdentity {
     client: u128,
     secret: Zeroizing<BindSecret>,
     /// The random stamp of the login request. A repeated login has the same stamp, so that the
@@ -67,7 +67,7 @@ struct Identity {
 }
 
 /// What the answer to a handshake means.
-pub(super) enum Verdict {
+pub(super) enum HandshakeResult {
     /// The server, which has this version, has accepted the handshake.
     Accepted(String),
     /// Another handshake may succeed at the same server.
@@ -75,14 +75,14 @@ pub(super) enum Verdict {
     Refused(ConnFailure),
 }
 
-pub(super) struct Login {
-    memory: Memory,
+pub(super) struct LoginState {
+    session_cache: SessionCache,
     entropy: Entropy,
     dialect: Dialect,
-    identity: Identity,
+    identity: SessionIdentity,
 }
 
-impl Memory {
+impl SessionCache {
     /// Whether the cluster's sessions outlive their sockets.
     pub fn needs_logout(&self) -> bool {
         self.0.borrow().dialect == Dialect::V010
@@ -95,10 +95,10 @@ impl Memory {
     }
 }
 
-impl Identity {
-    fn new(entropy: &mut Entropy) -> Identity {
+impl SessionIdentity {
+    fn new(entropy: &mut Entropy) -> SessionIdentity {
         let start = (u64::from_le_bytes(random(entropy)) >> 3).max(1 << 32);
-        Identity {
+        SessionIdentity {
             // An id below 2^64 could be taken for a server's own.
             client: u128::from_le_bytes(random(entropy)) | 1 << 127,
             secret: Zeroizing::new(random(entropy)),
@@ -112,14 +112,14 @@ impl Identity {
     }
 }
 
-impl Login {
-    pub fn new(memory: Memory, mut entropy: Entropy) -> Login {
+impl LoginState {
+    pub fn new(session_cache: SessionCache, mut entropy: Entropy) -> LoginState {
         let (dialect, left) = {
-            let mut remembered = memory.0.borrow_mut();
+            let mut remembered = session_cache.0.borrow_mut();
             (remembered.dialect, remembered.sessions.pop())
         };
-        let identity = left.unwrap_or_else(|| Identity::new(&mut entropy));
-        Login { memory, entropy, dialect, identity }
+        let identity = left.unwrap_or_else(|| SessionIdentity::new(&mut entropy));
+        LoginState { session_cache, entropy, dialect, identity }
     }
 
     pub fn dialect(&self) -> Dialect {
@@ -139,7 +139,7 @@ impl Login {
     /// Returns the header fields for the next request: the client id, the session and a new request
     /// number.
     pub fn next(&mut self, is_read: bool) -> Envelope {
-        let Identity { client, session, next_read, next_write, .. } = &mut self.identity;
+        let SessionIdentity { client, session, next_read, next_write, .. } = &mut self.identity;
         let next = if is_read { next_read } else { next_write };
         Envelope { client: *client, session: *session, number: std::mem::replace(next, *next + 1) }
     }
@@ -163,7 +163,7 @@ impl Login {
             config::Credentials::Token(token) => Credentials::Token(token.clone()),
         };
         if self.dialect == Dialect::V09 {
-            self.renew();
+            self.forget_session();
             return Ok((0, encode_login(&credentials, self.identity.client)?));
         }
         if self.can_bind() {
@@ -171,7 +171,7 @@ impl Login {
             let bind = v010::encode_bind(&self.identity.secret, self.identity.watermark, envelope)?;
             return Ok((envelope.number, bind));
         }
-        let Identity { client, secret, stamp, .. } = &self.identity;
+        let SessionIdentity { client, secret, stamp, .. } = &self.identity;
         let envelope = Envelope { client: *client, session: 0, number: 0 };
         let stamps = Stamps { stamp: *stamp, ..envelope.into() };
         let login = v010::encode_login(&credentials, secret, stamps)?;
@@ -184,12 +184,12 @@ impl Login {
     /// our watermark, or if it now runs server 0.9.
     pub fn handle_silence(&mut self) {
         if self.identity.session != 0 {
-            self.renew();
+            self.forget_session();
         }
     }
 
     /// Advances the watermark by the reply to a login or to a change of metadata.
-    pub fn observe(&mut self, reply: &ReplyHeader) {
+    pub fn advance_watermark(&mut self, reply: &ReplyHeader) {
         self.identity.watermark = self.identity.watermark.max(reply.commit);
     }
 
@@ -198,44 +198,45 @@ impl Login {
         header: &ReplyHeader,
         body: Bytes,
         address: &str,
-    ) -> Result<Verdict, WireError> {
+    ) -> Result<HandshakeResult, WireError> {
         let address = address.to_owned();
         Ok(match decode_login(header, body)? {
             Ok(login) => {
                 self.identity.session = login.session;
-                self.observe(header);
-                Verdict::Accepted(login.server_version)
+                self.advance_watermark(header);
+                HandshakeResult::Accepted(login.server_version)
             }
             Err(Some(error)) if error.is_unknown_outcome() || error.is_not_accepted() => {
                 let why = format!("login not possible now: {error}");
-                Verdict::Refused(ConnFailure::Dial { address, why })
+                HandshakeResult::Refused(ConnFailure::Dial { address, why })
             }
             Err(error) => {
-                self.renew();
+                self.forget_session();
                 let why = error.map_or_else(|| "empty reply".into(), |error| error.to_string());
-                Verdict::Refused(ConnFailure::Login { address, why })
+                HandshakeResult::Refused(ConnFailure::Login { address, why })
             }
         })
     }
 
     pub fn handle_bind(
         &mut self,
-        (header, body): (&ReplyHeader, &[u8]),
+        header: &ReplyHeader,
+        body: &[u8],
         address: &str,
         may_log_in: bool,
-    ) -> Result<Verdict, WireError> {
+    ) -> Result<HandshakeResult, WireError> {
         let error = match header.status {
             0 => match v010::reply::bound(body)? {
                 (session, version) if session == self.identity.session => {
-                    return Ok(Verdict::Accepted(version));
+                    return Ok(HandshakeResult::Accepted(version));
                 }
                 _ => ServerError { code: ServerError::OTHER_SESSION },
             },
             code => ServerError { code },
         };
         if may_log_in {
-            self.renew();
-            return Ok(Verdict::Repeat);
+            self.forget_session();
+            return Ok(HandshakeResult::Repeat);
         }
         let why = match error.is_unauthenticated() {
             true => "it does not know the session, so it may belong to another cluster".to_owned(),
@@ -243,42 +244,49 @@ impl Login {
                 "it refused the session with {error}, so it may lag or belong to another cluster"
             ),
         };
-        Ok(Verdict::Refused(ConnFailure::Dial { address: address.to_owned(), why }))
+        Ok(HandshakeResult::Refused(ConnFailure::Dial { address: address.to_owned(), why }))
     }
 
     /// Handles a handshake that the server has rejected with an eviction, which is its message for
     /// ending a session.
-    pub fn handle_eviction(&mut self, eviction: &EvictionHeader, address: &str) -> Verdict {
+    pub fn handle_eviction(&mut self, eviction: &EvictionHeader, address: &str) -> HandshakeResult {
         let EvictionHeader { reason, oldest_protocol, newest_protocol, .. } = *eviction;
-        let is_spent = self.dialect == Dialect::V010 && ID_IS_SPENT.contains(&reason);
+        let is_spent = self.dialect == Dialect::V010 && EVICTIONS_NEEDING_NEW_ID.contains(&reason);
         if !is_spent && !eviction_is_final(reason) {
-            return Verdict::Refused(ConnFailure::Evicted(reason));
+            return HandshakeResult::Refused(ConnFailure::Evicted(reason));
         }
-        self.renew();
+        self.forget_session();
         if is_spent {
-            return Verdict::Repeat;
+            return HandshakeResult::Repeat;
         }
-        if reason != OTHER_PROTOCOL {
-            let (address, why) = (address.to_owned(), eviction_words(reason).to_owned());
-            return Verdict::Refused(ConnFailure::Login { address, why });
+        if reason != EVICTION_UNKNOWN_PROTOCOL {
+            let address = address.to_owned();
+            let why = eviction_words(reason).to_owned();
+            return HandshakeResult::Refused(ConnFailure::Login { address, why });
         }
-        let (oldest, newest) = (Protocol(oldest_protocol), Protocol(newest_protocol));
-        let Some(other) = Dialect::within(oldest, newest).filter(|it| *it != self.dialect) else {
-            return Verdict::Refused(ConnFailure::unknown_protocol(address, oldest, newest));
+        let oldest = Protocol(oldest_protocol);
+        let newest = Protocol(newest_protocol);
+        let Some(other) =
+            Dialect::within(oldest, newest).filter(|dialect| *dialect != self.dialect)
+        else {
+            return HandshakeResult::Refused(ConnFailure::unknown_protocol(
+                address, oldest, newest,
+            ));
         };
         self.dialect = other;
-        *self.memory.0.borrow_mut() = Remembered { dialect: other, sessions: Vec::new() };
-        Verdict::Repeat
+        *self.session_cache.0.borrow_mut() =
+            CachedSessions { dialect: other, sessions: Vec::new() };
+        HandshakeResult::Repeat
     }
 
     /// Forgets the session. The next handshake logs in under a new id.
-    pub fn renew(&mut self) {
-        self.identity = Identity::new(&mut self.entropy);
+    pub fn forget_session(&mut self) {
+        self.identity = SessionIdentity::new(&mut self.entropy);
     }
 
     /// Passes a session that was not logged out on to the next client, because this one has ended.
-    pub fn leave(&mut self) {
-        let mut remembered = self.memory.0.borrow_mut();
+    pub fn pass_on_session(&mut self) {
+        let mut remembered = self.session_cache.0.borrow_mut();
         if self.may_have_session() && remembered.dialect == self.dialect {
             remembered.sessions.push(self.identity.clone());
         }

@@ -6,7 +6,7 @@
 //!                 └─ any other end ─────────────────┘
 //! ```
 //!
-//! The client does no I/O. Its *host* performs its [`Output`]s and reports what the sockets do. The
+//! The client does no I/O. Its *host* performs its [`ClientOutput`]s and reports what the sockets do. The
 //! hosts are the driver, the in-process transport and the simulator.
 //!
 //! On 0.9 the client has one socket. On 0.10 it has one session with a socket to each node that it
@@ -18,7 +18,7 @@
 //!
 //! The client always ends in the same way: the sockets are reset and closed, every outstanding
 //! request fails with [`Failure::Lost`], and [`Input::ConnDown`] comes last. A session that could
-//! not be logged out is kept in [`Memory`] for the next client.
+//! not be logged out is kept in [`SessionCache`] for the next client.
 
 mod addresses;
 mod call;
@@ -39,12 +39,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::call::Call;
-use self::calls::Calls;
-use self::login::Login;
-pub(crate) use self::login::{Entropy, Memory};
-use self::pool::{Notice, Pool};
-use self::socket::{Answer, Flight, Owner};
+use self::call::RoutedCall;
+use self::calls::CallRouter;
+use self::login::LoginState;
+pub(crate) use self::login::{Entropy, SessionCache};
+use self::pool::{SocketEvent, SocketPool};
+use self::socket::{PendingRequest, RawReply, ReplyRecipient};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
@@ -64,11 +64,11 @@ use crate::time::Millis;
 pub const IDLE_PING: Duration = Duration::from_secs(5);
 /// The longest time without a request to a server of version 0.10, which by default ends a session
 /// that has been silent for 36 s.
-const LEASE_PING: Duration = Duration::from_secs(25);
+const MAX_SESSION_SILENCE: Duration = Duration::from_secs(25);
 /// The longest that a close waits for its logout.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
 /// The reply limit of the requests that the client makes for itself, such as logins and pings.
-const SMALL_REPLY: u32 = 64 * 1024;
+const OWN_REPLY_LIMIT: u32 = 64 * 1024;
 
 /// A socket of one client. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +88,7 @@ pub(crate) struct SocketProgress {
 
 /// What the client asks of its host.
 #[derive(Debug)]
-pub(crate) enum Output {
+pub(crate) enum ClientOutput {
     /// Connect to `address` within `connect_timeout`. Then write the frame from
     /// [`Client::handshake`], pass the reply to [`Client::handle_handshake`], and call
     /// [`Client::handle_opened`]. Whether or not that succeeds, call [`Client::handle_closed`] once
@@ -120,7 +120,7 @@ pub(crate) enum Output {
 
 /// What to do with the bytes that follow a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Body {
+pub(crate) enum BodyAction {
     /// Read this many bytes, and pass them to [`Client::handle_body`].
     Read(usize),
     /// Read the first `read` bytes and pass them to [`Client::handle_body`], then discard `discard`
@@ -140,23 +140,23 @@ pub(crate) struct ClientOptions {
     pub cluster: Arc<ClusterPlan>,
     /// The node to log in at, or `None` to try the configured addresses in order.
     pub node: Option<Arc<str>>,
-    pub memory: Memory,
+    pub session_cache: SessionCache,
     pub entropy: Entropy,
 }
 
 /// The socket that the client logged in on.
 #[derive(Clone, Debug)]
-struct Home {
+struct HomeNode {
     socket: SocketId,
     place: Place,
 }
 
-enum Phase {
+enum ClientPhase {
     Dialling,
     /// Connected to server 0.9, where a request is one frame on the only socket.
     Direct(SocketId),
     /// Connected to server 0.10, where each request is routed to a node.
-    Routed(Box<Calls>),
+    Routed(Box<CallRouter>),
     LoggingOut {
         cause: ConnFailure,
         until: Millis,
@@ -169,20 +169,21 @@ enum Phase {
 
 pub(crate) struct Client {
     conn: ConnId,
-    phase: Phase,
-    pool: Pool,
+    phase: ClientPhase,
+    pool: SocketPool,
 }
 
 impl Client {
     /// Creates a client, whose first output opens a socket.
     pub fn new(options: ClientOptions) -> Client {
-        let ClientOptions { conn, cluster, node, memory, entropy } = options;
-        let configured = || cluster.addresses.iter().map(|it| it.as_str().into()).collect();
+        let ClientOptions { conn, cluster, node, session_cache, entropy } = options;
+        let configured =
+            || cluster.addresses.iter().map(|address| address.as_str().into()).collect();
         let mut addresses: VecDeque<_> = node.map_or_else(configured, |node| [node].into());
         let first = addresses.pop_front().unwrap_or_default();
-        let mut pool = Pool::new(cluster, Login::new(memory, entropy));
+        let mut pool = SocketPool::new(cluster, LoginState::new(session_cache, entropy));
         pool.dial(first, addresses, true);
-        Client { conn, phase: Phase::Dialling, pool }
+        Client { conn, phase: ClientPhase::Dialling, pool }
     }
 
     /// The server's protocol version. Until the client is up, this is only the one that it tries
@@ -193,49 +194,57 @@ impl Client {
     }
 
     pub fn has_ended(&self) -> bool {
-        matches!(self.phase, Phase::Ended)
+        matches!(self.phase, ClientPhase::Ended)
     }
 
     /// Sends a request, which ends in one [`Input::Replied`] with this ticket.
     pub fn request(
         &mut self,
         now: Millis,
-        (ticket, request): (Ticket, &Request),
+        ticket: Ticket,
+        request: &Request,
         reply_limit: u32,
         timeout: Duration,
     ) {
-        self.call(now, (ticket, management::Call::Plain(request.clone())), reply_limit, timeout);
+        self.call(now, ticket, management::Call::Plain(request.clone()), reply_limit, timeout);
     }
 
     /// Like [`Client::request`]. It takes any call, such as one about consumer groups.
     pub fn call(
         &mut self,
         now: Millis,
-        (ticket, call): (Ticket, management::Call),
+        ticket: Ticket,
+        call: management::Call,
         reply_limit: u32,
         timeout: Duration,
     ) {
         let asks_for_primary = matches!(call, management::Call::Plain(Request::Primary { .. }));
         let sent = match &mut self.phase {
-            Phase::Direct(socket) => has_room(self.pool.in_flight(*socket)).and_then(|()| {
-                let envelope = self.pool.login.next(call.is_read());
-                let expect = call.expected();
-                let flight = Flight::new(Owner::Call(ticket), expect, reply_limit, timeout);
-                self.pool.send(*socket, envelope.number, call.encode(envelope)?, flight);
-                Ok(())
-            }),
+            ClientPhase::Direct(socket) => check_request_limit(self.pool.in_flight(*socket))
+                .and_then(|()| {
+                    let envelope = self.pool.login.next(call.is_read());
+                    let expect = call.expected();
+                    let pending = PendingRequest::new(
+                        ReplyRecipient::Call(ticket),
+                        expect,
+                        reply_limit,
+                        timeout,
+                    );
+                    self.pool.send(*socket, envelope.number, call.encode(envelope)?, pending);
+                    Ok(())
+                }),
             // On 0.10 this client routes each request to the primary by itself. Name the current
             // node as the primary, so that the caller keeps using this connection.
-            Phase::Routed(calls) if asks_for_primary => {
+            ClientPhase::Routed(calls) if asks_for_primary => {
                 let primary = Reply::Primary(node_at(&calls.home().place));
                 return self.pool.reply(ticket, Ok(management::Answer::Plain(primary)));
             }
-            Phase::Routed(calls) => has_room(calls.len())
-                .map(|()| calls.push(ticket, Call::new(now, call, reply_limit, timeout))),
+            ClientPhase::Routed(calls) => check_request_limit(calls.len())
+                .map(|()| calls.push(ticket, RoutedCall::new(now, call, reply_limit, timeout))),
             // The caller does not know yet that the connection is ending, and would retry a failed
             // request at once. So the request fails only together with `ConnDown`.
-            Phase::LoggingOut { .. } | Phase::Closing(_) => {
-                self.pool.lost.insert(ticket);
+            ClientPhase::LoggingOut { .. } | ClientPhase::Closing(_) => {
+                self.pool.lost_calls.insert(ticket);
                 return;
             }
             _ => return self.pool.reply(ticket, Err(Failure::Lost)),
@@ -249,15 +258,16 @@ impl Client {
     }
 
     /// Sends a query to the node that the client logged in at. The answer is the undecoded body.
-    pub fn query(&mut self, (ticket, query): (Ticket, &Query), limit: u32, timeout: Duration) {
+    pub fn query(&mut self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
         let socket = match &self.phase {
-            Phase::Direct(socket) => *socket,
-            Phase::Routed(calls) => calls.home().socket,
+            ClientPhase::Direct(socket) => *socket,
+            ClientPhase::Routed(calls) => calls.home().socket,
             _ => return self.pool.reply(ticket, Err(Failure::Lost)),
         };
         let envelope = self.pool.login.next(true);
-        let flight = Flight::new(Owner::Query(ticket), Expect::Ping, limit, timeout);
-        self.pool.send(socket, envelope.number, query.encode(envelope), flight);
+        let pending =
+            PendingRequest::new(ReplyRecipient::Query(ticket), Expect::Ping, limit, timeout);
+        self.pool.send(socket, envelope.number, query.encode(envelope), pending);
     }
 
     /// Lets the sockets stay silent for this long before they are pinged.
@@ -268,7 +278,7 @@ impl Client {
     /// Starts or cancels a long poll.
     pub fn wait(&mut self, now: Millis, command: WaitCommand) {
         match (&mut self.phase, command) {
-            (Phase::Routed(calls), command) => calls.wait(now, command, &mut self.pool),
+            (ClientPhase::Routed(calls), command) => calls.wait(now, command, &mut self.pool),
             (_, WaitCommand::Start(wait)) => self.pool.waited(wait.id, Err(Failure::Lost)),
             (_, WaitCommand::Cancel(_)) => {}
         }
@@ -276,13 +286,13 @@ impl Client {
 
     /// Logs out if necessary and closes the sockets, which ends in [`Input::ConnDown`].
     pub fn close(&mut self, now: Millis) {
-        if !matches!(self.phase, Phase::LoggingOut { .. }) {
+        if !matches!(self.phase, ClientPhase::LoggingOut { .. }) {
             self.end(now, ConnFailure::Closed);
             self.advance(now);
         }
     }
 
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<ClientOutput> {
         self.pool.outputs.pop_front()
     }
 
@@ -290,15 +300,15 @@ impl Client {
     /// change it.
     pub fn poll_timeout(&self) -> Option<Millis> {
         let own = match &self.phase {
-            Phase::Routed(calls) => calls.poll_timeout(),
-            Phase::LoggingOut { until, .. } => Some(*until),
+            ClientPhase::Routed(calls) => calls.poll_timeout(),
+            ClientPhase::LoggingOut { until, .. } => Some(*until),
             _ => None,
         };
         own.into_iter().chain(self.pool.poll_timeout()).min()
     }
 
     pub fn handle_timeout(&mut self, now: Millis) {
-        if matches!(self.phase, Phase::LoggingOut { until, .. } if until <= now) {
+        if matches!(self.phase, ClientPhase::LoggingOut { until, .. } if until <= now) {
             self.end(now, ConnFailure::Closed);
         }
         self.pool.handle_timeout(now);
@@ -345,9 +355,14 @@ impl Client {
         self.pool.handle_written(now, socket, number, is_whole);
     }
 
-    pub fn handle_header(&mut self, now: Millis, socket: SocketId, header: &HeaderBytes) -> Body {
+    pub fn handle_header(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        header: &HeaderBytes,
+    ) -> BodyAction {
         let body = self.pool.handle_header(now, socket, header);
-        if body == Body::None {
+        if body == BodyAction::None {
             self.advance(now);
         }
         body
@@ -384,7 +399,7 @@ impl Client {
         let earlier_outputs = self.pool.outputs.len();
         self.handle_body(now, socket, body);
         for output in self.pool.outputs.range_mut(earlier_outputs..) {
-            if let Output::Event(Input::Replied { result: Ok(_), scan, .. }) = output {
+            if let ClientOutput::Event(Input::Replied { result: Ok(_), scan, .. }) = output {
                 *scan = scanned;
                 return;
             }
@@ -402,10 +417,10 @@ impl Client {
     /// is left to do.
     fn advance(&mut self, now: Millis) {
         loop {
-            let outcome = match (self.pool.notices.pop_front(), &mut self.phase) {
-                (Some(notice), _) => self.handle_notice(now, notice),
-                (None, Phase::Routed(calls)) => match calls.dispatch(now, &mut self.pool) {
-                    Ok(()) if self.pool.notices.is_empty() => return,
+            let outcome = match (self.pool.socket_events.pop_front(), &mut self.phase) {
+                (Some(socket_event), _) => self.handle_socket_event(now, socket_event),
+                (None, ClientPhase::Routed(calls)) => match calls.dispatch(now, &mut self.pool) {
+                    Ok(()) if self.pool.socket_events.is_empty() => return,
                     outcome => outcome,
                 },
                 (None, _) => return self.report_end(),
@@ -417,57 +432,92 @@ impl Client {
     }
 
     /// Handles one event of a socket. An error ends the client.
-    fn handle_notice(&mut self, now: Millis, notice: Notice) -> Result<(), ConnFailure> {
+    fn handle_socket_event(
+        &mut self,
+        now: Millis,
+        socket_event: SocketEvent,
+    ) -> Result<(), ConnFailure> {
         let pool = &mut self.pool;
-        match (notice, &mut self.phase) {
-            (Notice::Bound { socket, place, server_version }, Phase::Dialling) => {
-                let home = Home { socket, place: place.clone() };
+        match (socket_event, &mut self.phase) {
+            (SocketEvent::Bound { socket, place, server_version }, ClientPhase::Dialling) => {
+                let home = HomeNode { socket, place: place.clone() };
                 self.phase = match pool.login.dialect() {
-                    Dialect::V09 => Phase::Direct(socket),
-                    Dialect::V010 => Phase::Routed(Box::new(Calls::new(home))),
+                    Dialect::V09 => ClientPhase::Direct(socket),
+                    Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
                 };
-                let [can_wait, limits_bytes, polls_primaries] =
-                    [matches!(self.phase, Phase::Routed(_)); 3];
-                let can = Capabilities { can_wait, limits_bytes, polls_primaries };
-                pool.outputs.push_back(Output::ConnEvent(ConnEvent::Capable(self.conn, can)));
+                let is_v010 = matches!(self.phase, ClientPhase::Routed(_));
+                let capabilities = Capabilities {
+                    can_wait: is_v010,
+                    limits_bytes: is_v010,
+                    polls_primaries: is_v010,
+                };
+                pool.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::Capable(
+                    self.conn,
+                    capabilities,
+                )));
                 let up = Input::ConnUp { conn: self.conn, server_version, place };
-                pool.outputs.push_back(Output::Event(up));
+                pool.outputs.push_back(ClientOutput::Event(up));
             }
-            (Notice::Bound { socket, .. }, Phase::LoggingOut { .. }) => {
+            (SocketEvent::Bound { socket, .. }, ClientPhase::LoggingOut { .. }) => {
                 return log_out(pool, socket);
             }
-            (Notice::DialFailed { address, error }, Phase::Routed(calls)) => {
+            (SocketEvent::DialFailed { address, error }, ClientPhase::Routed(calls)) => {
                 calls.handle_dial_failure(now, address, error, pool);
             }
-            (Notice::DialFailed { error, .. } | Notice::Broken(error), _) => return Err(error),
-            (Notice::Answered(Answer { owner: Owner::Query(ticket), header, body, .. }), _) => {
+            (SocketEvent::DialFailed { error, .. } | SocketEvent::Broken(error), _) => {
+                return Err(error);
+            }
+            (
+                SocketEvent::Answered(RawReply {
+                    recipient: ReplyRecipient::Query(ticket),
+                    header,
+                    body,
+                    ..
+                }),
+                _,
+            ) => {
                 let result = match header.status {
                     0 => Ok(management::Answer::QueryBody(body)),
                     code => Err(Failure::Refused(code)),
                 };
                 pool.reply(ticket, result);
             }
-            (Notice::Failed(Owner::Query(ticket), failure), _) => pool.reply(ticket, Err(failure)),
-            (Notice::Answered(answer), Phase::Routed(calls)) => {
+            (SocketEvent::Failed(ReplyRecipient::Query(ticket), failure), _) => {
+                pool.reply(ticket, Err(failure))
+            }
+            (SocketEvent::Answered(answer), ClientPhase::Routed(calls)) => {
                 return calls.handle_answer(now, answer, pool);
             }
-            (Notice::Answered(answer), Phase::Direct(_)) => return deliver(pool, answer),
-            (Notice::Answered(Answer { owner: Owner::Logout, header, .. }), _) => {
+            (SocketEvent::Answered(answer), ClientPhase::Direct(_)) => {
+                return deliver_direct_reply(pool, answer);
+            }
+            (
+                SocketEvent::Answered(RawReply {
+                    recipient: ReplyRecipient::Logout, header, ..
+                }),
+                _,
+            ) => {
                 if header.status == 0 || (ServerError { code: header.status }).is_unauthenticated()
                 {
-                    pool.login.renew();
+                    pool.login.forget_session();
                 }
                 return Err(ConnFailure::Closed);
             }
-            (Notice::Failed(owner, failure), Phase::Routed(calls)) => {
-                calls.handle_failure(now, owner, failure, pool);
+            (SocketEvent::Failed(recipient, failure), ClientPhase::Routed(calls)) => {
+                calls.handle_failure(now, recipient, failure, pool);
             }
-            (Notice::Failed(Owner::Call(ticket), failure), Phase::Direct(_)) => {
+            (
+                SocketEvent::Failed(ReplyRecipient::Call(ticket), failure),
+                ClientPhase::Direct(_),
+            ) => {
                 pool.reply(ticket, Err(failure));
             }
             // The client is ending, and will report this call as lost when it has ended.
-            (Notice::Failed(Owner::Call(ticket), _), _) => drop(pool.lost.insert(ticket)),
-            (Notice::Bound { .. } | Notice::Answered(_) | Notice::Failed(..), _) => {}
+            (SocketEvent::Failed(ReplyRecipient::Call(ticket), _), _) => {
+                drop(pool.lost_calls.insert(ticket))
+            }
+            (SocketEvent::Bound { .. } | SocketEvent::Answered(_) | SocketEvent::Failed(..), _) => {
+            }
         }
         Ok(())
     }
@@ -475,17 +525,17 @@ impl Client {
     /// Moves the client one phase closer to its end. If it is already ending, the earlier cause is
     /// kept.
     fn end(&mut self, now: Millis, cause: ConnFailure) {
-        let is_dialling = match std::mem::replace(&mut self.phase, Phase::Ended) {
-            Phase::Ended => return,
-            Phase::LoggingOut { cause, .. } | Phase::Closing(cause) => {
+        let is_dialling = match std::mem::replace(&mut self.phase, ClientPhase::Ended) {
+            ClientPhase::Ended => return,
+            ClientPhase::LoggingOut { cause, .. } | ClientPhase::Closing(cause) => {
                 return self.close_sockets(cause);
             }
-            Phase::Routed(calls) => {
+            ClientPhase::Routed(calls) => {
                 calls.abandon(&mut self.pool);
                 false
             }
-            Phase::Direct(_) => false,
-            Phase::Dialling => cause == ConnFailure::Closed,
+            ClientPhase::Direct(_) => false,
+            ClientPhase::Dialling => cause == ConnFailure::Closed,
         };
         // After a fault the server is unlikely to answer a logout, and the next connection will
         // reuse the session.
@@ -493,12 +543,14 @@ impl Client {
         if !can_log_out || !self.pool.login.may_have_session() {
             return self.close_sockets(cause);
         }
-        self.phase = Phase::LoggingOut { cause, until: now + LOGOUT_WAIT };
+        self.phase = ClientPhase::LoggingOut { cause, until: now + LOGOUT_WAIT };
         if is_dialling {
             return;
         }
         match self.pool.keep_idle_socket() {
-            Some(socket) => log_out(&mut self.pool, socket).unwrap_or_else(|it| self.end(now, it)),
+            Some(socket) => {
+                log_out(&mut self.pool, socket).unwrap_or_else(|cause| self.end(now, cause))
+            }
             None => {
                 let address = self.pool.accepted_by.clone().unwrap_or_default();
                 self.pool.dial(address, VecDeque::new(), false);
@@ -508,22 +560,22 @@ impl Client {
 
     fn close_sockets(&mut self, cause: ConnFailure) {
         self.pool.reset_all_but(None);
-        self.phase = Phase::Closing(cause);
+        self.phase = ClientPhase::Closing(cause);
     }
 
     /// Once the sockets are closed, fails the outstanding requests and reports the end.
     fn report_end(&mut self) {
-        let Phase::Closing(cause) = &self.phase else { return };
+        let ClientPhase::Closing(cause) = &self.phase else { return };
         if !self.pool.is_closed() {
             return;
         }
         let down = Input::ConnDown { conn: self.conn, cause: cause.clone() };
-        for ticket in std::mem::take(&mut self.pool.lost) {
+        for ticket in std::mem::take(&mut self.pool.lost_calls) {
             self.pool.reply(ticket, Err(Failure::Lost));
         }
-        self.pool.outputs.push_back(Output::Event(down));
-        self.pool.login.leave();
-        self.phase = Phase::Ended;
+        self.pool.outputs.push_back(ClientOutput::Event(down));
+        self.pool.login.pass_on_session();
+        self.phase = ClientPhase::Ended;
     }
 }
 
@@ -534,7 +586,7 @@ pub(crate) fn handshake_header(
 ) -> Result<(ServerHeader, usize), ConnFailure> {
     let violation = |why: String| ConnFailure::Protocol(format!("{address}: {why}"));
     match ServerHeader::of(header).map_err(|error| violation(error.to_string()))? {
-        ServerHeader::Reply(reply) if reply.size > SMALL_REPLY => {
+        ServerHeader::Reply(reply) if reply.size > OWN_REPLY_LIMIT => {
             Err(violation(format!("login reply of {} bytes", reply.size)))
         }
         header @ ServerHeader::Reply(reply) => Ok((header, reply.size as usize - HEADER_LEN)),
@@ -543,8 +595,8 @@ pub(crate) fn handshake_header(
 }
 
 /// Decodes a reply of 0.9 and reports it.
-fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnFailure> {
-    let Owner::Call(ticket) = answer.owner else { return Ok(()) };
+fn deliver_direct_reply(pool: &mut SocketPool, answer: RawReply) -> Result<(), ConnFailure> {
+    let ReplyRecipient::Call(ticket) = answer.recipient else { return Ok(()) };
     match answer.expect.decode(None, &answer.header, answer.body) {
         Ok(result) => pool.reply(ticket, result.map_err(|error| Failure::Refused(error.code))),
         Err(error) => {
@@ -558,20 +610,26 @@ fn deliver(pool: &mut Pool, answer: Answer) -> Result<(), ConnFailure> {
 
 /// Sends the logout of a 0.10 session. Returns an error if there is no session to end, so that the
 /// client closes at once.
-fn log_out(pool: &mut Pool, socket: SocketId) -> Result<(), ConnFailure> {
+fn log_out(pool: &mut SocketPool, socket: SocketId) -> Result<(), ConnFailure> {
     if !pool.login.may_have_session() {
         return Err(ConnFailure::Closed);
     }
     let envelope = pool.login.next(false);
     let frame = v010::encode_logout(Stamps { stamp: pool.login.stamp(), ..envelope.into() });
-    let flight = Flight::new(Owner::Logout, Expect::LoggedOut, SMALL_REPLY, LOGOUT_WAIT);
-    pool.send(socket, envelope.number, frame.map_err(|_| ConnFailure::Closed)?, flight);
+    let pending = PendingRequest::new(
+        ReplyRecipient::Logout,
+        Expect::LoggedOut,
+        OWN_REPLY_LIMIT,
+        LOGOUT_WAIT,
+    );
+    pool.send(socket, envelope.number, frame.map_err(|_| ConnFailure::Closed)?, pending);
     Ok(())
 }
 
-fn has_room(outstanding: usize) -> Result<(), WireError> {
+fn check_request_limit(outstanding: usize) -> Result<(), WireError> {
     if outstanding >= MAX_OUTSTANDING {
-        let (what, seen) = ("requests without a reply", outstanding.to_string());
+        let what = "requests without a reply";
+        let seen = outstanding.to_string();
         return Err(WireError::Invalid { what, seen, expected: "at most 1024 at once" });
     }
     Ok(())
@@ -588,6 +646,7 @@ fn malformed(expect: Expected, number: u64, error: WireError) -> String {
 /// Describes the server at `place` as a node of the cluster.
 fn node_at(place: &Place) -> Node {
     let (ip, port) = place.peer.rsplit_once(':').unwrap_or_default();
-    let (ip, tcp_port) = (ip.to_owned(), port.parse().unwrap_or(0));
+    let ip = ip.to_owned();
+    let tcp_port = port.parse().unwrap_or(0);
     Node { name: place.address.to_string(), ip, tcp_port, leader: false, healthy: true }
 }

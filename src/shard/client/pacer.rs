@@ -13,7 +13,7 @@ const IN_FLIGHT: usize = 2;
 
 /// How a login has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum LoginEnd {
     /// The node has accepted or refused the login. A closed port counts as a refusal.
     Answered,
     TimedOut,
@@ -23,22 +23,22 @@ pub(crate) enum End {
 
 /// How the wait of a queued login ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum LoginTurn {
     Granted,
     NodeIsSilent,
 }
 
 /// The logins to one node, at most one for each connection (I5).
-pub(crate) struct Pacer<T> {
+pub(crate) struct LoginPacer<T> {
     waiting: VecDeque<T>,
     in_flight: Vec<T>,
     /// The number of logins that have timed out since the node last answered one.
     timeouts: usize,
 }
 
-impl<T> Pacer<T> {
-    pub fn new() -> Pacer<T> {
-        Pacer { waiting: VecDeque::new(), in_flight: Vec::new(), timeouts: 0 }
+impl<T> LoginPacer<T> {
+    pub fn new() -> LoginPacer<T> {
+        LoginPacer { waiting: VecDeque::new(), in_flight: Vec::new(), timeouts: 0 }
     }
 
     pub fn push(&mut self, login: T) {
@@ -51,25 +51,29 @@ impl<T> Pacer<T> {
 
     /// Removes the logins for which `end` returns a result, and calls `tell` for each waiting login
     /// that may now start or has to fail.
-    pub fn advance(&mut self, end: impl Fn(&T) -> Option<End>, mut tell: impl FnMut(&mut T, Turn)) {
+    pub fn advance(
+        &mut self,
+        end: impl Fn(&T) -> Option<LoginEnd>,
+        mut tell: impl FnMut(&mut T, LoginTurn),
+    ) {
         self.waiting.retain(|login| end(login).is_none());
         self.in_flight.retain(|login| {
             match end(login) {
                 None => return true,
-                Some(End::Answered) => self.timeouts = 0,
-                Some(End::TimedOut) => self.timeouts += 1,
-                Some(End::Cancelled) => {}
+                Some(LoginEnd::Answered) => self.timeouts = 0,
+                Some(LoginEnd::TimedOut) => self.timeouts += 1,
+                Some(LoginEnd::Cancelled) => {}
             }
             false
         });
         if self.timeouts >= IN_FLIGHT {
             self.timeouts = 0;
-            self.waiting.drain(..).for_each(|mut login| tell(&mut login, Turn::NodeIsSilent));
+            self.waiting.drain(..).for_each(|mut login| tell(&mut login, LoginTurn::NodeIsSilent));
         }
         while self.in_flight.len() < IN_FLIGHT
             && let Some(mut login) = self.waiting.pop_front()
         {
-            tell(&mut login, Turn::Granted);
+            tell(&mut login, LoginTurn::Granted);
             self.in_flight.push(login);
         }
     }
@@ -77,19 +81,23 @@ impl<T> Pacer<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::End::*;
-    use super::Turn::*;
+    use super::LoginEnd::*;
+    use super::LoginTurn::*;
     use super::*;
 
     /// Logins 0 and 1 are in flight, and the others wait.
-    fn queue_of(count: u32) -> Pacer<u32> {
-        let mut pacer = Pacer::new();
+    fn queue_of(count: u32) -> LoginPacer<u32> {
+        let mut pacer = LoginPacer::new();
         (0..count).for_each(|login| pacer.push(login));
         assert_eq!(after(&mut pacer, 0, None), [(0, Granted), (1, Granted)]);
         pacer
     }
 
-    fn after(pacer: &mut Pacer<u32>, login: u32, end: Option<End>) -> Vec<(u32, Turn)> {
+    fn after(
+        pacer: &mut LoginPacer<u32>,
+        login: u32,
+        end: Option<LoginEnd>,
+    ) -> Vec<(u32, LoginTurn)> {
         let mut told = Vec::new();
         pacer.advance(|it| end.filter(|_| *it == login), |it, turn| told.push((*it, turn)));
         told

@@ -1,7 +1,7 @@
 //! The sockets of one client, from connecting to closing.
 //!
-//! This layer turns what the host reports about sockets into [`Notice`]s, on which the rest of the
-//! client acts. It also holds the queue of the client's [`Output`]s.
+//! This layer turns what the host reports about sockets into [`SocketEvent`]s, on which the rest of the
+//! client acts. It also holds the queue of the client's [`ClientOutput`]s.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::dial::{Dial, Handshake};
-use super::login::{Login, Verdict};
-use super::socket::{Announced, Answer, Flight, Owner, Socket};
-use super::{Body, Output, SMALL_REPLY, SocketId, SocketProgress};
+use super::dial::{DialAttempt, Handshake};
+use super::login::{HandshakeResult, LoginState};
+use super::socket::{IncomingReply, OpenSocket, PendingRequest, RawReply, ReplyRecipient};
+use super::{BodyAction, ClientOutput, OWN_REPLY_LIMIT, SocketId, SocketProgress};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::decode::Expect;
@@ -30,7 +30,7 @@ use crate::time::Millis;
 /// separately. Pacing measures the network's delay by it.
 const LONG_REPLY: usize = 4096;
 
-pub(super) enum Notice {
+pub(super) enum SocketEvent {
     /// A socket has logged in, or has joined the existing session.
     Bound {
         socket: SocketId,
@@ -42,48 +42,48 @@ pub(super) enum Notice {
         address: Arc<str>,
         error: ConnFailure,
     },
-    Answered(Answer),
-    Failed(Owner, Failure),
+    Answered(RawReply),
+    Failed(ReplyRecipient, Failure),
     /// A socket that was logged in has failed, which ends the client.
     Broken(ConnFailure),
 }
 
 /// Whether the client has a socket to an address.
-pub(super) enum Reach {
+pub(super) enum SocketState {
     Up(SocketId),
     Dialling,
     Down,
 }
 
-pub(super) struct Pool {
+pub(super) struct SocketPool {
     pub cluster: Arc<ClusterPlan>,
-    pub login: Login,
+    pub login: LoginState,
     /// How long a socket may be silent before it is pinged.
     pub idle_ping: Duration,
-    pub outputs: VecDeque<Output>,
-    pub notices: VecDeque<Notice>,
+    pub outputs: VecDeque<ClientOutput>,
+    pub socket_events: VecDeque<SocketEvent>,
     /// The calls that were in flight on sockets that are gone. They fail as lost when the client
     /// ends.
-    pub lost: BTreeSet<Ticket>,
+    pub lost_calls: BTreeSet<Ticket>,
     /// The address that most recently accepted a login, or a further socket for the session.
     pub accepted_by: Option<Arc<str>>,
-    sockets: BTreeMap<SocketId, Socket>,
+    sockets: BTreeMap<SocketId, OpenSocket>,
     /// The connection attempts in progress, by the id of the socket that each is opening.
-    dials: BTreeMap<SocketId, Dial>,
+    dials: BTreeMap<SocketId, DialAttempt>,
     /// Sockets that were reset and that the host has not closed yet.
     closing: BTreeSet<SocketId>,
     last_id: u64,
 }
 
-impl Pool {
-    pub fn new(cluster: Arc<ClusterPlan>, login: Login) -> Pool {
-        Pool {
+impl SocketPool {
+    pub fn new(cluster: Arc<ClusterPlan>, login: LoginState) -> SocketPool {
+        SocketPool {
             cluster,
             login,
             idle_ping: super::IDLE_PING,
             outputs: VecDeque::new(),
-            notices: VecDeque::new(),
-            lost: BTreeSet::new(),
+            socket_events: VecDeque::new(),
+            lost_calls: BTreeSet::new(),
             accepted_by: None,
             sockets: BTreeMap::new(),
             dials: BTreeMap::new(),
@@ -93,18 +93,18 @@ impl Pool {
     }
 
     /// Connects to `first`, or else to each of `others` in turn. The attempt ends in
-    /// [`Notice::Bound`] or [`Notice::DialFailed`].
+    /// [`SocketEvent::Bound`] or [`SocketEvent::DialFailed`].
     pub fn dial(&mut self, first: Arc<str>, others: VecDeque<Arc<str>>, may_log_in: bool) {
-        self.open(Dial::new(first, others, may_log_in));
+        self.open(DialAttempt::new(first, others, may_log_in));
     }
 
-    pub fn reach(&self, address: &str) -> Reach {
+    pub fn reach(&self, address: &str) -> SocketState {
         if self.dials.values().any(|dial| *dial.address == *address) {
-            return Reach::Dialling;
+            return SocketState::Dialling;
         }
         let mut sockets = self.sockets.iter();
         let found = sockets.find(|(_, socket)| *socket.address == *address);
-        found.map_or(Reach::Down, |(id, _)| Reach::Up(*id))
+        found.map_or(SocketState::Down, |(id, _)| SocketState::Up(*id))
     }
 
     /// Picks an open socket round-robin: turn 0 is the oldest socket, turn 1 the next, and so on.
@@ -113,37 +113,49 @@ impl Pool {
     }
 
     pub fn in_flight(&self, socket: SocketId) -> usize {
-        self.sockets.get(&socket).map_or(0, Socket::in_flight)
+        self.sockets.get(&socket).map_or(0, OpenSocket::in_flight)
     }
 
-    pub fn send(&mut self, socket: SocketId, number: u64, frame: Outgoing, flight: Flight) {
+    pub fn send(
+        &mut self,
+        socket: SocketId,
+        number: u64,
+        frame: Outgoing,
+        pending: PendingRequest,
+    ) {
         if let Some(open) = self.sockets.get_mut(&socket) {
-            open.push(number, flight);
-            self.outputs.push_back(Output::Write { socket, number, frame });
+            open.push(number, pending);
+            self.outputs.push_back(ClientOutput::Write { socket, number, frame });
         }
     }
 
     /// Sends a request that has no body, such as a ping. Such a request is encoded alike in both
     /// dialects.
-    pub fn send_read(&mut self, socket: SocketId, read: &Request, owner: Owner, time: Duration) {
+    pub fn send_read(
+        &mut self,
+        socket: SocketId,
+        read: &Request,
+        recipient: ReplyRecipient,
+        time: Duration,
+    ) {
         let envelope = self.login.next(true);
         let frame = encode(read, envelope).expect("a header alone is a valid frame");
-        let flight = Flight::new(owner, Expect::of(read), SMALL_REPLY, time);
-        self.send(socket, envelope.number, frame, flight);
+        let pending = PendingRequest::new(recipient, Expect::of(read), OWN_REPLY_LIMIT, time);
+        self.send(socket, envelope.number, frame, pending);
     }
 
     /// Reports the end of a call to the client's owner.
     pub fn reply(&mut self, ticket: Ticket, result: Result<management::Answer, Failure>) {
-        self.outputs.push_back(Output::Event(Input::replied(ticket, result)));
+        self.outputs.push_back(ClientOutput::Event(Input::replied(ticket, result)));
     }
 
     pub fn waited(&mut self, id: WaitId, waited: Waited) {
-        self.outputs.push_back(Output::ConnEvent(ConnEvent::Waited(id, waited)));
+        self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::Waited(id, waited)));
     }
 
     /// Whether anything but a ping or a wait is in flight on the socket.
     pub fn is_busy(&self, socket: SocketId) -> bool {
-        self.sockets.get(&socket).is_some_and(Socket::is_busy)
+        self.sockets.get(&socket).is_some_and(OpenSocket::is_busy)
     }
 
     /// Tells the server to cancel a long poll. If a reply still comes, it is discarded.
@@ -152,14 +164,14 @@ impl Pool {
         open.cancel(number);
         let frame = v010::encode_cancel(Envelope { number, ..self.login.next(true) });
         let frame = frame.expect("a header alone is a valid frame");
-        self.outputs.push_back(Output::Write { socket, number, frame });
+        self.outputs.push_back(ClientOutput::Write { socket, number, frame });
     }
 
     /// Resets all sockets except an idle one, which is returned so that it can carry the logout. A
     /// socket with requests in flight has to be reset, because a send could otherwise still be
     /// written later.
     pub fn keep_idle_socket(&mut self) -> Option<SocketId> {
-        let is_idle = |socket: &Socket| !socket.is_busy() && !socket.is_writing;
+        let is_idle = |socket: &OpenSocket| !socket.is_busy() && !socket.is_writing;
         let kept = self.sockets.iter().find(|(_, socket)| is_idle(socket)).map(|(id, _)| *id);
         self.reset_all_but(kept);
         kept
@@ -197,17 +209,20 @@ impl Pool {
     ) -> Result<bool, ConnFailure> {
         let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
         let Handshake::Sent(number) = dial.handshake else { return Err(ConnFailure::Closed) };
-        let (address, login) = (&*dial.address, &mut self.login);
-        let verdict = match header {
-            ServerHeader::Eviction(it) if dial.may_log_in => {
-                Ok(login.handle_eviction(&it, address))
+        let address = &*dial.address;
+        let login = &mut self.login;
+        let handshake_result = match header {
+            ServerHeader::Eviction(eviction) if dial.may_log_in => {
+                Ok(login.handle_eviction(&eviction, address))
             }
-            ServerHeader::Eviction(it) => Ok(Verdict::Refused(ConnFailure::Evicted(it.reason))),
+            ServerHeader::Eviction(eviction) => {
+                Ok(HandshakeResult::Refused(ConnFailure::Evicted(eviction.reason)))
+            }
             ServerHeader::Reply(reply) => match (reply.request, reply.operation) {
                 (seen, _) if seen != number => return Ok(false),
                 (0, OP_REGISTER) => login.handle_login(&reply, body, address),
                 (1.., OP_NON_REPLICATED) => {
-                    login.handle_bind((&reply, &body), address, dial.may_log_in)
+                    login.handle_bind(&reply, &body, address, dial.may_log_in)
                 }
                 _ => return Ok(false),
             },
@@ -215,8 +230,8 @@ impl Pool {
         dial.handshake = Handshake::None;
         let address = address.to_owned();
         let malformed = |why| format!("{address}: the reply to the login is malformed: {why}");
-        match verdict.map_err(|error| ConnFailure::Protocol(malformed(error)))? {
-            Verdict::Accepted(seen) => {
+        match handshake_result.map_err(|error| ConnFailure::Protocol(malformed(error)))? {
+            HandshakeResult::Accepted(seen) => {
                 self.accepted_by = Some(dial.address.clone());
                 let is_allowed = self.cluster.allow_untested_server || !dial.may_log_in;
                 if !is_allowed && !login.dialect().is_tested(&seen) {
@@ -225,11 +240,11 @@ impl Pool {
                 dial.handshake = Handshake::Accepted(seen);
                 Ok(true)
             }
-            Verdict::Repeat => {
+            HandshakeResult::Repeat => {
                 dial.handshake = Handshake::Repeat;
                 Err(ConnFailure::Dial { address, why: "every login was turned away".into() })
             }
-            Verdict::Refused(error) => Err(error),
+            HandshakeResult::Refused(error) => Err(error),
         }
     }
 
@@ -238,8 +253,8 @@ impl Pool {
         let Handshake::Accepted(server_version) = dial.handshake else {
             unreachable!("a socket is open only after its handshake");
         };
-        self.sockets.insert(socket, Socket::new(now, dial.address, self.login.dialect()));
-        self.notices.push_back(Notice::Bound { socket, place, server_version });
+        self.sockets.insert(socket, OpenSocket::new(now, dial.address, self.login.dialect()));
+        self.socket_events.push_back(SocketEvent::Bound { socket, place, server_version });
     }
 
     pub fn handle_written(&mut self, now: Millis, socket: SocketId, number: u64, is_whole: bool) {
@@ -248,42 +263,49 @@ impl Pool {
         }
     }
 
-    pub fn handle_header(&mut self, now: Millis, socket: SocketId, header: &HeaderBytes) -> Body {
-        let Some(open) = self.sockets.get_mut(&socket) else { return Body::None };
+    pub fn handle_header(
+        &mut self,
+        now: Millis,
+        socket: SocketId,
+        header: &HeaderBytes,
+    ) -> BodyAction {
+        let Some(open) = self.sockets.get_mut(&socket) else { return BodyAction::None };
         let reply = match ServerHeader::of(header) {
             Ok(ServerHeader::Reply(reply)) => reply,
             Ok(ServerHeader::Eviction(eviction)) => {
                 self.fail(socket, ConnFailure::Evicted(eviction.reason));
-                return Body::None;
+                return BodyAction::None;
             }
             Err(error) => {
                 self.fail(socket, ConnFailure::Protocol(error.to_string()));
-                return Body::None;
+                return BodyAction::None;
             }
         };
-        let (size, len) = (reply.size, reply.size as usize - HEADER_LEN);
+        let size = reply.size;
+        let len = reply.size as usize - HEADER_LEN;
         match open.handle_header(now, reply, Mark::of(header)) {
-            Announced::Reply => {
+            IncomingReply::Reply => {
                 if let Some(ticket) = (len > LONG_REPLY).then(|| open.incoming_call()).flatten() {
-                    self.outputs.push_back(Output::ConnEvent(ConnEvent::ReplyBegun(ticket)));
+                    self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::ReplyBegun(ticket)));
                 }
-                return Body::Read(len);
+                return BodyAction::Read(len);
             }
-            Announced::Start(most) => {
+            IncomingReply::Start(most) => {
                 let read = len.min(most as usize);
-                return Body::Start { read, discard: len - read };
+                return BodyAction::Start { read, discard: len - read };
             }
-            Announced::Cancelled => return Body::Discard(len),
-            Announced::Stray => {
-                self.outputs.push_back(Output::Stray { size });
-                return Body::Discard(len);
+            IncomingReply::Cancelled => return BodyAction::Discard(len),
+            IncomingReply::Stray => {
+                self.outputs.push_back(ClientOutput::Stray { size });
+                return BodyAction::Discard(len);
             }
-            Announced::TooLarge { owner, limit } => {
-                self.notices.push_back(Notice::Failed(owner, Failure::TooLarge { size }));
+            IncomingReply::TooLarge { recipient, limit } => {
+                self.socket_events
+                    .push_back(SocketEvent::Failed(recipient, Failure::TooLarge { size }));
                 self.fail(socket, ConnFailure::TooLarge { size, limit });
             }
         }
-        Body::None
+        BodyAction::None
     }
 
     pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
@@ -304,7 +326,7 @@ impl Pool {
 
     pub fn handle_body(&mut self, socket: SocketId, body: Bytes) {
         let answer = self.sockets.get_mut(&socket).and_then(|open| open.handle_body(body));
-        self.notices.extend(answer.map(Notice::Answered));
+        self.socket_events.extend(answer.map(SocketEvent::Answered));
     }
 
     pub fn handle_closed(&mut self, socket: SocketId, cause: ConnFailure) {
@@ -315,9 +337,9 @@ impl Pool {
             }
             match dial.handle_failure(cause) {
                 Ok(()) => self.open(dial),
-                Err(error) => {
-                    self.notices.push_back(Notice::DialFailed { address: dial.address, error })
-                }
+                Err(error) => self
+                    .socket_events
+                    .push_back(SocketEvent::DialFailed { address: dial.address, error }),
             }
         } else if self.sockets.contains_key(&socket) {
             self.fail(socket, cause);
@@ -326,11 +348,11 @@ impl Pool {
     }
 
     pub fn poll_timeout(&self) -> Option<Millis> {
-        self.sockets.values().map(|socket| socket.watch_at).min()
+        self.sockets.values().map(|socket| socket.next_deadline_check).min()
     }
 
     pub fn handle_timeout(&mut self, now: Millis) {
-        let is_due = |(_, socket): &(_, &Socket)| socket.watch_at <= now;
+        let is_due = |(_, socket): &(_, &OpenSocket)| socket.next_deadline_check <= now;
         let due: Vec<SocketId> = self.sockets.iter().filter(is_due).map(|(id, _)| *id).collect();
         due.into_iter().for_each(|socket| self.watch(now, socket));
     }
@@ -339,39 +361,40 @@ impl Pool {
     fn watch(&mut self, now: Millis, socket: SocketId) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
         let overdue = open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping);
-        let timed_out = |owner| Notice::Failed(owner, Failure::TimedOut);
-        self.notices.extend(overdue.timed_out.into_iter().map(timed_out));
+        let timed_out = |recipient| SocketEvent::Failed(recipient, Failure::TimedOut);
+        self.socket_events.extend(overdue.timed_out.into_iter().map(timed_out));
         if let Some(cause) = overdue.cause {
             return self.fail(socket, cause);
         }
-        let write = |(number, frame)| Output::Write { socket, number, frame };
+        let write = |(number, frame)| ClientOutput::Write { socket, number, frame };
         self.outputs.extend(overdue.resend.into_iter().map(write));
         if let Some(timeout) = overdue.ping {
-            self.send_read(socket, &Request::Ping, Owner::Ping, timeout);
+            self.send_read(socket, &Request::Ping, ReplyRecipient::Ping, timeout);
         }
     }
 
     fn fail(&mut self, socket: SocketId, error: ConnFailure) {
         self.reset(socket);
-        self.notices.push_back(Notice::Broken(error));
+        self.socket_events.push_back(SocketEvent::Broken(error));
     }
 
     fn reset(&mut self, socket: SocketId) {
-        let owners = self.sockets.remove(&socket).into_iter().flat_map(Socket::into_owners);
-        let ticket = |owner| match owner {
-            Owner::Call(ticket) | Owner::Query(ticket) => Some(ticket),
+        let recipients =
+            self.sockets.remove(&socket).into_iter().flat_map(OpenSocket::into_recipients);
+        let ticket = |recipient| match recipient {
+            ReplyRecipient::Call(ticket) | ReplyRecipient::Query(ticket) => Some(ticket),
             _ => None,
         };
-        self.lost.extend(owners.filter_map(ticket));
+        self.lost_calls.extend(recipients.filter_map(ticket));
         self.dials.remove(&socket);
         self.closing.insert(socket);
-        self.outputs.push_back(Output::Reset { socket });
+        self.outputs.push_back(ClientOutput::Reset { socket });
     }
 
-    fn open(&mut self, dial: Dial) {
+    fn open(&mut self, dial: DialAttempt) {
         self.last_id += 1;
         let socket = SocketId(self.last_id);
-        self.outputs.push_back(Output::Open { socket, address: dial.address.clone() });
+        self.outputs.push_back(ClientOutput::Open { socket, address: dial.address.clone() });
         self.dials.insert(socket, dial);
     }
 }

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::addresses::Addresses;
-use super::pool::{Pool, Reach};
-use super::socket::{Flight, Owner};
-use super::{Home, SMALL_REPLY, SocketId};
+use super::pool::{SocketPool, SocketState};
+use super::socket::{PendingRequest, ReplyRecipient};
+use super::{HomeNode, OWN_REPLY_LIMIT, SocketId};
 use crate::batch::TopicName;
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::v010::{self, Context, Replica, Route};
@@ -24,12 +24,12 @@ use crate::shard::event::ConnFailure;
 use crate::time::Millis;
 
 /// The most routes that are cached. When the cache is full, it is emptied.
-const MOST_ROUTES: usize = 1 << 17;
+const MAX_ROUTES: usize = 1 << 17;
 /// How long a topic's partition count is used for balanced sends.
-const COUNT_LIFETIME: Duration = Duration::from_secs(5);
+const PARTITION_COUNT_LIFETIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Partition {
+pub(super) struct TopicPartition {
     pub id: u32,
     pub topic: TopicName,
 }
@@ -42,7 +42,7 @@ pub(super) struct Primary {
     pub context: Context,
 }
 
-pub(super) enum Located {
+pub(super) enum PrimaryLookup {
     At(Primary),
     /// The route is being asked for, or the primary is being connected to.
     Pending,
@@ -59,25 +59,25 @@ enum Freshness {
 }
 
 #[derive(Default)]
-struct Entry {
+struct RouteEntry {
     route: Option<Route>,
     freshness: Freshness,
     answered_at: Millis,
     /// The node that has denied being the primary since the latest answer.
     denied_by: Option<Primary>,
     /// The latest query went to the node in `denied_by`, so the next one goes to another.
-    asked_denier: bool,
+    asked_refusing_node: bool,
     /// How often the route has been marked stale since it last changed. This selects the node to
     /// ask next.
-    doubts: usize,
+    times_stale: usize,
     /// In the entry of partition 0: the number of balanced sends to the topic, which selects the
     /// partition of the next one.
-    turns: u32,
+    balanced_sends: u32,
 }
 
 pub(super) struct Routes {
-    pub home: Home,
-    entries: BTreeMap<Partition, Entry>,
+    pub home: HomeNode,
+    entries: BTreeMap<TopicPartition, RouteEntry>,
     addresses: Addresses,
     roster: Freshness,
     /// The list of nodes has arrived at least once. Requests do not wait for a later refresh.
@@ -85,9 +85,14 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub fn new(home: Home) -> Routes {
-        let (entries, addresses, roster) = Default::default();
-        Routes { home, entries, addresses, roster, has_roster: false }
+    pub fn new(home: HomeNode) -> Routes {
+        Routes {
+            home,
+            entries: BTreeMap::new(),
+            addresses: Addresses::default(),
+            roster: Freshness::Stale,
+            has_roster: false,
+        }
     }
 
     /// Returns the socket to the partition's primary. If the list of nodes, the route or the socket
@@ -95,28 +100,35 @@ impl Routes {
     pub fn locate(
         &mut self,
         now: Millis,
-        partition: &Partition,
-        pool: &mut Pool,
-    ) -> Result<Located, WireError> {
+        partition: &TopicPartition,
+        pool: &mut SocketPool,
+    ) -> Result<PrimaryLookup, WireError> {
         if self.roster == Freshness::Stale {
             self.roster = Freshness::Asked;
             let timeout = pool.cluster.request_timeout;
-            pool.send_read(self.home.socket, &Request::ClusterMetadata, Owner::Roster, timeout);
+            pool.send_read(
+                self.home.socket,
+                &Request::ClusterMetadata,
+                ReplyRecipient::Roster,
+                timeout,
+            );
         }
         let route = self.route(now, partition, pool)?.filter(|_| self.has_roster);
-        let Some(route) = route else { return Ok(Located::Pending) };
+        let Some(route) = route else { return Ok(PrimaryLookup::Pending) };
         let configured = &pool.cluster.addresses;
         let Some(address) = self.addresses.find(now, route.primary, configured, &self.home.place)
         else {
-            self.doubt_roster();
-            return Ok(Located::Unreachable);
+            self.mark_roster_stale();
+            return Ok(PrimaryLookup::Unreachable);
         };
         Ok(match pool.reach(&address) {
-            Reach::Up(socket) => Located::At(Primary { socket, address, context: route.context() }),
-            Reach::Dialling => Located::Pending,
-            Reach::Down => {
+            SocketState::Up(socket) => {
+                PrimaryLookup::At(Primary { socket, address, context: route.context() })
+            }
+            SocketState::Dialling => PrimaryLookup::Pending,
+            SocketState::Down => {
                 pool.dial(address, VecDeque::new(), false);
-                Located::Pending
+                PrimaryLookup::Pending
             }
         })
     }
@@ -127,19 +139,20 @@ impl Routes {
     pub fn balance(
         &mut self,
         now: Millis,
-        first: &Partition,
-        pool: &mut Pool,
+        first: &TopicPartition,
+        pool: &mut SocketPool,
     ) -> Result<Option<u32>, WireError> {
         if let Some(entry) = self.entries.get_mut(first)
             && entry.freshness == Freshness::Fresh
-            && entry.answered_at + COUNT_LIFETIME < now
+            && entry.answered_at + PARTITION_COUNT_LIFETIME < now
         {
-            (entry.freshness, entry.doubts) = (Freshness::Stale, 0);
+            entry.freshness = Freshness::Stale;
+            entry.times_stale = 0;
         }
         let route = self.route(now, first, pool)?;
         Ok(route.zip(self.entries.get_mut(first)).map(|(route, entry)| {
-            let turn = entry.turns;
-            entry.turns = turn.wrapping_add(1);
+            let turn = entry.balanced_sends;
+            entry.balanced_sends = turn.wrapping_add(1);
             turn % route.partitions.max(1)
         }))
     }
@@ -149,83 +162,103 @@ impl Routes {
     fn route(
         &mut self,
         now: Millis,
-        partition: &Partition,
-        pool: &mut Pool,
+        partition: &TopicPartition,
+        pool: &mut SocketPool,
     ) -> Result<Option<Route>, WireError> {
         match self.entries.get(partition) {
-            Some(Entry { freshness: Freshness::Fresh, route, .. }) => return Ok(*route),
-            Some(Entry { freshness: Freshness::Asked, .. }) => return Ok(None),
-            None if self.entries.len() >= MOST_ROUTES => {
+            Some(RouteEntry { freshness: Freshness::Fresh, route, .. }) => return Ok(*route),
+            Some(RouteEntry { freshness: Freshness::Asked, .. }) => return Ok(None),
+            None if self.entries.len() >= MAX_ROUTES => {
                 self.entries.retain(|_, entry| entry.freshness == Freshness::Asked);
             }
             _ => {}
         }
-        let (TopicName { stream, topic }, envelope) = (&partition.topic, pool.login.next(true));
+        let TopicName { stream, topic } = &partition.topic;
+        let envelope = pool.login.next(true);
         let frame = v010::encode_route((stream, topic), partition.id, envelope)?;
         let entry = self.entries.entry(partition.clone()).or_default();
-        let denier = entry.denied_by.as_ref().filter(|_| !entry.asked_denier).map(|it| it.socket);
-        (entry.freshness, entry.asked_denier) = (Freshness::Asked, denier.is_some());
-        let (doubts, is_denied) = (entry.doubts, entry.denied_by.is_some());
+        let refusing_node = entry
+            .denied_by
+            .as_ref()
+            .filter(|_| !entry.asked_refusing_node)
+            .map(|refusing_node| refusing_node.socket);
+        entry.freshness = Freshness::Asked;
+        entry.asked_refusing_node = refusing_node.is_some();
+        let times_stale = entry.times_stale;
+        let is_denied = entry.denied_by.is_some();
         let primary = entry.route.map(|route| route.primary);
-        if let Some(primary) = primary.filter(|_| doubts > 1) {
-            self.dial_another_node(now, primary, doubts, pool);
+        if let Some(primary) = primary.filter(|_| times_stale > 1) {
+            self.dial_another_node(now, primary, times_stale, pool);
         }
         // Every second query goes to the node that refused. Halve the count, so that the queries in
         // between still reach every socket.
-        let turn = if is_denied { doubts / 2 } else { doubts };
-        let socket = denier.or_else(|| pool.socket_in_turn(turn)).unwrap_or(self.home.socket);
-        let (owner, timeout) = (Owner::Route(partition.clone()), pool.cluster.request_timeout);
-        let flight = Flight::new(owner, Expect::Primary, SMALL_REPLY, timeout);
-        pool.send(socket, envelope.number, frame, flight);
+        let turn = if is_denied { times_stale / 2 } else { times_stale };
+        let socket =
+            refusing_node.or_else(|| pool.socket_in_turn(turn)).unwrap_or(self.home.socket);
+        let recipient = ReplyRecipient::Route(partition.clone());
+        let timeout = pool.cluster.request_timeout;
+        let pending = PendingRequest::new(recipient, Expect::Primary, OWN_REPLY_LIMIT, timeout);
+        pool.send(socket, envelope.number, frame, pending);
         Ok(None)
     }
 
     /// Connects to a replica other than `primary`, so that a later query can go there.
-    fn dial_another_node(&mut self, now: Millis, primary: u8, turn: usize, pool: &mut Pool) {
+    fn dial_another_node(&mut self, now: Millis, primary: u8, turn: usize, pool: &mut SocketPool) {
         let others: Vec<u8> = self.addresses.replicas().filter(|id| *id != primary).collect();
         let Some(&replica) = others.get(turn % others.len().max(1)) else { return };
         let address = self.addresses.find(now, replica, &pool.cluster.addresses, &self.home.place);
-        if let Some(address) = address.filter(|it| matches!(pool.reach(it), Reach::Down)) {
+        if let Some(address) =
+            address.filter(|address| matches!(pool.reach(address), SocketState::Down))
+        {
             pool.dial(address, VecDeque::new(), false);
         }
     }
 
     /// Marks the route as stale, so that it is asked for again before its next use. `denied_by` is
     /// the node that has just denied being the primary, if any.
-    pub fn doubt(&mut self, partition: &Partition, denied_by: Option<Primary>) {
+    pub fn mark_stale(&mut self, partition: &TopicPartition, denied_by: Option<Primary>) {
         let Some(entry) = self.entries.get_mut(partition) else { return };
         if entry.freshness == Freshness::Fresh {
-            (entry.freshness, entry.denied_by) = (Freshness::Stale, denied_by);
-            entry.doubts += 1;
+            entry.freshness = Freshness::Stale;
+            entry.denied_by = denied_by;
+            entry.times_stale += 1;
         }
     }
 
     /// Drops the route of a partition that the caller knows to be gone, so that a new incarnation
     /// is accepted.
-    pub fn forget(&mut self, partition: &Partition) {
+    pub fn forget(&mut self, partition: &TopicPartition) {
         self.entries.remove(partition);
     }
 
     /// Records the answer to a query for a route, or `None` if the query failed. Returns true if
     /// the partition has a new incarnation.
-    pub fn handle_route(&mut self, now: Millis, partition: &Partition, new: Option<Route>) -> bool {
+    pub fn handle_route(
+        &mut self,
+        now: Millis,
+        partition: &TopicPartition,
+        new: Option<Route>,
+    ) -> bool {
         let entry = self.entries.entry(partition.clone()).or_default();
-        let denier = entry.denied_by.take();
+        let refusing_node = entry.denied_by.take();
         let Some(new) = new else {
-            (entry.freshness, entry.doubts) = (Freshness::Stale, entry.doubts + 1);
+            entry.freshness = Freshness::Stale;
+            entry.times_stale += 1;
             return false;
         };
         let old = entry.route.unwrap_or(new);
         let is_newer = (new.incarnation, new.view) >= (old.incarnation, old.view);
         let route = if is_newer { new } else { old };
         if entry.route.is_none() || route.view != old.view {
-            entry.doubts = 0;
+            entry.times_stale = 0;
         }
-        (entry.route, entry.freshness, entry.answered_at) = (Some(route), Freshness::Fresh, now);
-        if let Some(denier) = denier.filter(|_| route.primary == old.primary) {
-            self.addresses.handle_denial(route.primary, &denier.address);
+        entry.route = Some(route);
+        entry.freshness = Freshness::Fresh;
+        entry.answered_at = now;
+        if let Some(refusing_node) = refusing_node.filter(|_| route.primary == old.primary) {
+            self.addresses.handle_denial(route.primary, &refusing_node.address);
             // A node may have joined the cluster or changed its address.
-            self.doubt_roster();
+            self.mark_roster_stale();
         }
         route.incarnation != old.incarnation
     }
@@ -233,7 +266,8 @@ impl Routes {
     /// Records the list of nodes, or `None` if the request for it failed. In that case the known
     /// addresses are used until one of them fails.
     pub fn handle_roster(&mut self, roster: Option<&[Replica]>) {
-        (self.roster, self.has_roster) = (Freshness::Fresh, true);
+        self.roster = Freshness::Fresh;
+        self.has_roster = true;
         if let Some(roster) = roster {
             self.addresses.handle_roster(roster, &self.home.place);
         }
@@ -244,15 +278,15 @@ impl Routes {
     }
 
     /// Why the partition's primary cannot be reached, if a dial has failed.
-    pub fn failure(&self, partition: &Partition, pool: &Pool) -> Option<ConnFailure> {
+    pub fn failure(&self, partition: &TopicPartition, pool: &SocketPool) -> Option<ConnFailure> {
         let primary = self.entries.get(partition)?.route?.primary;
-        let is_up = |address: &str| matches!(pool.reach(address), Reach::Up(_));
+        let is_up = |address: &str| matches!(pool.reach(address), SocketState::Up(_));
         let (address, error) = self.addresses.failure(primary, is_up)?;
         let why = match error {
             ConnFailure::Dial { why, .. } | ConnFailure::Tls { why, .. } => why.clone(),
             other => other.to_string(),
         };
-        let Partition { id, topic } = partition;
+        let TopicPartition { id, topic } = partition;
         let why = format!(
             "{why}; it is the primary of {topic} partition {id}: start it, correct the address \
              that it advertises, or list every node in addresses"
@@ -264,7 +298,7 @@ impl Routes {
         })
     }
 
-    fn doubt_roster(&mut self) {
+    fn mark_roster_stale(&mut self) {
         if self.roster == Freshness::Fresh {
             self.roster = Freshness::Stale;
         }

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::routes::Partition;
-use super::{IDLE_PING, LEASE_PING, SocketProgress};
+use super::routes::TopicPartition;
+use super::{IDLE_PING, MAX_SESSION_SILENCE, SocketProgress};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
@@ -32,33 +32,33 @@ use crate::time::Millis;
 
 /// How many cancelled long polls are remembered, so that their late replies are not logged as
 /// unexpected.
-const CANCELLED_MOST: usize = 1024;
+const MAX_CANCELLED: usize = 1024;
 
 /// The part of the client, or the caller's request, for which a reply is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum ReplyRecipient {
     Ping,
     Logout,
     Call(Ticket),
     Query(Ticket),
-    Route(Partition),
+    Route(TopicPartition),
     Roster,
     Wait(WaitId),
 }
 
 /// A request that has not been answered yet.
-pub(super) struct Flight {
-    owner: Owner,
+pub(super) struct PendingRequest {
+    recipient: ReplyRecipient,
     expect: Expected,
     reply_limit: u32,
     timeout: Duration,
-    stage: Stage,
+    stage: WriteProgress,
     /// When its latest bytes were handed to the kernel.
     written_at: Millis,
     /// A later request has been answered first, so this one is not queued behind other replies.
-    overtaken: bool,
+    is_overtaken: bool,
     /// The header of the reply has arrived, and its body is being read.
-    arriving: bool,
+    is_reply_arriving: bool,
     /// A copy of the request, to send once more at the first timeout.
     resend: Option<Outgoing>,
     is_repeated: bool,
@@ -66,7 +66,7 @@ pub(super) struct Flight {
 
 /// How far a request has been written. The time is that of its latest progress.
 #[derive(Clone, Copy)]
-enum Stage {
+enum WriteProgress {
     /// Not written yet. It needs no deadline, because the requests ahead of it have one.
     Queued,
     Writing(Millis),
@@ -74,8 +74,8 @@ enum Stage {
 }
 
 /// A whole reply, not decoded yet.
-pub(super) struct Answer {
-    pub owner: Owner,
+pub(super) struct RawReply {
+    pub recipient: ReplyRecipient,
     pub expect: Expected,
     pub header: ReplyHeader,
     pub mark: Option<Mark>,
@@ -85,7 +85,7 @@ pub(super) struct Answer {
 }
 
 /// What a reply header announces.
-pub(super) enum Announced {
+pub(super) enum IncomingReply {
     Reply,
     /// The reply to a long poll, of whose body only this many bytes are needed.
     Start(u32),
@@ -93,50 +93,55 @@ pub(super) enum Announced {
     /// A reply that matches no outstanding request.
     Stray,
     TooLarge {
-        owner: Owner,
+        recipient: ReplyRecipient,
         limit: u32,
     },
 }
 
 /// The result of one check of the deadlines.
 #[derive(Default)]
-pub(super) struct Overdue {
-    pub timed_out: Vec<Owner>,
+pub(super) struct TimeoutActions {
+    pub timed_out: Vec<ReplyRecipient>,
     pub resend: Vec<(u64, Outgoing)>,
     /// If a ping is to be sent, its timeout.
     pub ping: Option<Duration>,
     pub cause: Option<ConnFailure>,
 }
 
-pub(super) struct Socket {
+pub(super) struct OpenSocket {
     pub address: Arc<str>,
     dialect: Dialect,
     /// The unanswered requests by request number, which grows in the order in which they were made.
-    flights: BTreeMap<u64, Flight>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
     /// The header of the reply whose body is being read.
     incoming: Option<(ReplyHeader, Option<Mark>)>,
     cancelled: VecDeque<u64>,
-    pinging: bool,
-    heard_at: Millis,
-    wrote_at: Millis,
+    is_ping_in_flight: bool,
+    last_received_at: Millis,
+    last_written_at: Millis,
     /// A frame is partly written. It may be the second copy of a request that has been answered
     /// meanwhile.
     pub is_writing: bool,
     /// When the deadlines have to be checked next.
-    pub watch_at: Millis,
+    pub next_deadline_check: Millis,
 }
 
-impl Flight {
-    pub fn new(owner: Owner, expect: impl Into<Expected>, limit: u32, timeout: Duration) -> Flight {
-        Flight {
-            owner,
+impl PendingRequest {
+    pub fn new(
+        recipient: ReplyRecipient,
+        expect: impl Into<Expected>,
+        limit: u32,
+        timeout: Duration,
+    ) -> PendingRequest {
+        PendingRequest {
+            recipient,
             expect: expect.into(),
             reply_limit: limit,
             timeout,
-            stage: Stage::Queued,
+            stage: WriteProgress::Queued,
             written_at: Millis(0),
-            overtaken: false,
-            arriving: false,
+            is_overtaken: false,
+            is_reply_arriving: false,
             resend: None,
             is_repeated: false,
         }
@@ -144,14 +149,17 @@ impl Flight {
 
     /// Creates a long poll, of whose reply only the first `kept` bytes are read. The server answers
     /// later requests meanwhile, so it counts as overtaken from the start.
-    pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> Flight {
-        Flight { overtaken: true, ..Flight::new(Owner::Wait(id), Expect::Polled, kept, timeout) }
+    pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> PendingRequest {
+        PendingRequest {
+            is_overtaken: true,
+            ..PendingRequest::new(ReplyRecipient::Wait(id), Expect::Polled, kept, timeout)
+        }
     }
 
     /// Sends `frame` again at the first timeout instead of failing. This is safe only with a server
     /// that executes each request number at most once.
-    pub fn with_resend(self, frame: Option<Outgoing>) -> Flight {
-        Flight { resend: frame, ..self }
+    pub fn with_resend(self, frame: Option<Outgoing>) -> PendingRequest {
+        PendingRequest { resend: frame, ..self }
     }
 
     /// Whether the request writes messages. The server answers it when they are stored, and answers
@@ -163,85 +171,91 @@ impl Flight {
     /// When the request times out, or `None` if writing it has not begun. `heard` is the time at
     /// which the latest byte of any reply arrived.
     fn deadline(&self, heard: Millis) -> Option<Millis> {
-        let (Stage::Writing(moved) | Stage::Waiting(moved)) = self.stage else { return None };
-        let is_queued = !self.is_send() && !self.overtaken;
+        let (WriteProgress::Writing(moved) | WriteProgress::Waiting(moved)) = self.stage else {
+            return None;
+        };
+        let is_queued = !self.is_send() && !self.is_overtaken;
         Some(if is_queued { heard.max(moved) } else { moved } + self.timeout)
     }
 }
 
-impl Socket {
-    pub fn new(now: Millis, address: Arc<str>, dialect: Dialect) -> Socket {
-        Socket {
+impl OpenSocket {
+    pub fn new(now: Millis, address: Arc<str>, dialect: Dialect) -> OpenSocket {
+        OpenSocket {
             address,
             dialect,
-            flights: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             incoming: None,
             cancelled: VecDeque::new(),
-            pinging: false,
-            heard_at: now,
-            wrote_at: now,
+            is_ping_in_flight: false,
+            last_received_at: now,
+            last_written_at: now,
             is_writing: false,
-            watch_at: now + IDLE_PING,
+            next_deadline_check: now + IDLE_PING,
         }
     }
 
     pub fn in_flight(&self) -> usize {
-        self.flights.len()
+        self.pending_requests.len()
     }
 
     /// Whether anything but a ping or a wait is in flight.
     pub fn is_busy(&self) -> bool {
-        self.flights.values().any(|it| !matches!(it.owner, Owner::Ping | Owner::Wait(_)))
+        self.pending_requests.values().any(|pending| {
+            !matches!(pending.recipient, ReplyRecipient::Ping | ReplyRecipient::Wait(_))
+        })
     }
 
-    pub fn into_owners(self) -> impl Iterator<Item = Owner> {
-        self.flights.into_values().map(|flight| flight.owner)
+    pub fn into_recipients(self) -> impl Iterator<Item = ReplyRecipient> {
+        self.pending_requests.into_values().map(|pending| pending.recipient)
     }
 
-    pub fn push(&mut self, number: u64, flight: Flight) {
-        self.pinging |= flight.owner == Owner::Ping;
-        self.flights.insert(number, flight);
+    pub fn push(&mut self, number: u64, pending: PendingRequest) {
+        self.is_ping_in_flight |= pending.recipient == ReplyRecipient::Ping;
+        self.pending_requests.insert(number, pending);
     }
 
     pub fn cancel(&mut self, number: u64) {
-        self.flights.remove(&number);
-        self.cancelled.truncate(CANCELLED_MOST - 1);
+        self.pending_requests.remove(&number);
+        self.cancelled.truncate(MAX_CANCELLED - 1);
         self.cancelled.push_front(number);
     }
 
     /// Records that a part of this request has been written, or with `is_whole` all of it.
     pub fn handle_written(&mut self, now: Millis, number: u64, is_whole: bool) {
-        (self.wrote_at, self.is_writing) = (now, !is_whole);
-        let Some(flight) = self.flights.get_mut(&number) else { return };
-        flight.stage = if is_whole { Stage::Waiting(now) } else { Stage::Writing(now) };
-        flight.written_at = now;
-        self.watch_at = self.watch_at.min(now + flight.timeout);
+        self.last_written_at = now;
+        self.is_writing = !is_whole;
+        let Some(pending) = self.pending_requests.get_mut(&number) else { return };
+        pending.stage =
+            if is_whole { WriteProgress::Waiting(now) } else { WriteProgress::Writing(now) };
+        pending.written_at = now;
+        self.next_deadline_check = self.next_deadline_check.min(now + pending.timeout);
     }
 
     /// Restarts the timers of the requests whose bytes the kernel has moved.
     pub fn handle_kernel_progress(&mut self, progress: SocketProgress) {
-        if let Some(at) = progress.received_at.filter(|at| *at > self.heard_at) {
+        if let Some(at) = progress.received_at.filter(|at| *at > self.last_received_at) {
             self.handle_progress(at);
         }
         let Some(acked_at) = progress.acked_at else { return };
         if self.is_writing {
-            self.wrote_at = self.wrote_at.max(acked_at);
+            self.last_written_at = self.last_written_at.max(acked_at);
         }
-        for flight in self.flights.values_mut() {
-            match &mut flight.stage {
-                Stage::Writing(moved) => *moved = acked_at.max(*moved),
-                Stage::Waiting(moved) if flight.written_at >= progress.unacked_since => {
+        for pending in self.pending_requests.values_mut() {
+            match &mut pending.stage {
+                WriteProgress::Writing(moved) => *moved = acked_at.max(*moved),
+                WriteProgress::Waiting(moved) if pending.written_at >= progress.unacked_since => {
                     *moved = acked_at.max(*moved);
                 }
-                Stage::Waiting(_) | Stage::Queued => {}
+                WriteProgress::Waiting(_) | WriteProgress::Queued => {}
             }
         }
     }
 
     /// The ticket of the call whose reply is being read.
     pub fn incoming_call(&self) -> Option<Ticket> {
-        match self.flights.get(&self.incoming.as_ref()?.0.request)?.owner {
-            Owner::Call(ticket) => Some(ticket),
+        match self.pending_requests.get(&self.incoming.as_ref()?.0.request)?.recipient {
+            ReplyRecipient::Call(ticket) => Some(ticket),
             _ => None,
         }
     }
@@ -253,66 +267,74 @@ impl Socket {
         now: Millis,
         reply: ReplyHeader,
         mark: Option<Mark>,
-    ) -> Announced {
-        (self.heard_at, self.incoming) = (now, None);
-        let flight = self.flights.get_mut(&reply.request);
-        let Some(flight) = flight.filter(|flight| flight.expect.answers(reply.operation)) else {
+    ) -> IncomingReply {
+        self.last_received_at = now;
+        self.incoming = None;
+        let pending = self.pending_requests.get_mut(&reply.request);
+        let Some(pending) = pending.filter(|pending| pending.expect.answers(reply.operation))
+        else {
             let is_cancelled = self.cancelled.contains(&reply.request);
-            return if is_cancelled { Announced::Cancelled } else { Announced::Stray };
+            return if is_cancelled { IncomingReply::Cancelled } else { IncomingReply::Stray };
         };
-        let is_wait = matches!(flight.owner, Owner::Wait(_));
-        if reply.size > flight.reply_limit && !is_wait {
-            let (owner, limit) = (flight.owner.clone(), flight.reply_limit);
-            self.flights.remove(&reply.request);
-            return Announced::TooLarge { owner, limit };
+        let is_wait = matches!(pending.recipient, ReplyRecipient::Wait(_));
+        if reply.size > pending.reply_limit && !is_wait {
+            let recipient = pending.recipient.clone();
+            let limit = pending.reply_limit;
+            self.pending_requests.remove(&reply.request);
+            return IncomingReply::TooLarge { recipient, limit };
         }
-        (flight.arriving, flight.stage) = (true, Stage::Waiting(now));
+        pending.is_reply_arriving = true;
+        pending.stage = WriteProgress::Waiting(now);
         self.incoming = Some((reply, mark));
-        if is_wait { Announced::Start(flight.reply_limit) } else { Announced::Reply }
+        if is_wait { IncomingReply::Start(pending.reply_limit) } else { IncomingReply::Reply }
     }
 
     /// Records that a part of a body has arrived, which restarts the timer of its request.
     pub fn handle_progress(&mut self, now: Millis) {
-        self.heard_at = now;
+        self.last_received_at = now;
         let number = self.incoming.as_ref().map(|(reply, _)| reply.request);
-        if let Some(flight) = number.and_then(|number| self.flights.get_mut(&number)) {
-            flight.stage = Stage::Waiting(now);
+        if let Some(pending) = number.and_then(|number| self.pending_requests.get_mut(&number)) {
+            pending.stage = WriteProgress::Waiting(now);
         }
     }
 
     /// Where the records begin in the body of the announced reply, if it answers a poll.
     pub fn records_at(&self) -> Option<usize> {
-        let flight = self.flights.get(&self.incoming.as_ref()?.0.request)?;
-        (flight.expect == Expected::Plain(Expect::Polled)).then(|| self.dialect.records_at())
+        let pending = self.pending_requests.get(&self.incoming.as_ref()?.0.request)?;
+        (pending.expect == Expected::Plain(Expect::Polled)).then(|| self.dialect.records_at())
     }
 
     /// Completes the reply whose header came last, and ends its request.
-    pub fn handle_body(&mut self, body: Bytes) -> Option<Answer> {
+    pub fn handle_body(&mut self, body: Bytes) -> Option<RawReply> {
         let (header, mark) = self.incoming.take()?;
-        let flight = self.flights.remove(&header.request)?;
-        let passed = if flight.is_send() { self.oldest_read() } else { Some(header.request) };
+        let pending = self.pending_requests.remove(&header.request)?;
+        let passed = if pending.is_send() { self.oldest_read() } else { Some(header.request) };
         passed.into_iter().for_each(|number| self.overtake(number));
-        let Flight { owner, expect, is_repeated, .. } = flight;
-        self.pinging &= owner != Owner::Ping;
-        Some(Answer { owner, expect, header, mark, body, is_repeated })
+        let PendingRequest { recipient, expect, is_repeated, .. } = pending;
+        self.is_ping_in_flight &= recipient != ReplyRecipient::Ping;
+        Some(RawReply { recipient, expect, header, mark, body, is_repeated })
     }
 
     /// The number of the oldest unanswered read, if it has been written completely. Sends and reads
     /// are numbered separately, so this is the only read that an answered send is known to have
     /// overtaken.
     fn oldest_read(&self) -> Option<u64> {
-        let is_read = |it: &Flight| !it.is_send() && !matches!(it.owner, Owner::Wait(_));
-        let (number, flight) = self.flights.iter().find(|(_, it)| is_read(it))?;
-        matches!(flight.stage, Stage::Waiting(_)).then_some(*number)
+        let is_read = |pending: &PendingRequest| {
+            !pending.is_send() && !matches!(pending.recipient, ReplyRecipient::Wait(_))
+        };
+        let (number, pending) =
+            self.pending_requests.iter().find(|(_, pending)| is_read(pending))?;
+        matches!(pending.stage, WriteProgress::Waiting(_)).then_some(*number)
     }
 
     /// Marks the unanswered reads up to `number` as overtaken. Their timeout starts once more, and
     /// from then on only their own bytes restart it. Otherwise steady traffic would hide a reply
     /// that never comes.
     fn overtake(&mut self, number: u64) {
-        for (_, flight) in self.flights.range_mut(..=number) {
-            if !flight.is_send() && !flight.overtaken {
-                (flight.overtaken, flight.stage) = (true, Stage::Waiting(self.heard_at));
+        for (_, pending) in self.pending_requests.range_mut(..=number) {
+            if !pending.is_send() && !pending.is_overtaken {
+                pending.is_overtaken = true;
+                pending.stage = WriteProgress::Waiting(self.last_received_at);
             }
         }
     }
@@ -323,28 +345,32 @@ impl Socket {
         now: Millis,
         ping_timeout: Duration,
         idle_ping: Duration,
-    ) -> Overdue {
-        let (mut found, heard) = (Overdue::default(), self.heard_at);
-        self.flights.retain(|number, flight| {
-            flight.deadline(heard).is_none_or(|at| at > now) || found.keeps(*number, flight)
+    ) -> TimeoutActions {
+        let mut found = TimeoutActions::default();
+        let heard = self.last_received_at;
+        self.pending_requests.retain(|number, pending| {
+            pending.deadline(heard).is_none_or(|at| at > now)
+                || found.handle_overdue(*number, pending)
         });
         // A frame can outlive its request, as a second copy does. If writing it is stuck, no
         // request's deadline would notice, so end the socket here.
-        let is_timed = |flight: &Flight| matches!(flight.stage, Stage::Writing(_));
-        let is_stuck = self.is_writing && heard.max(self.wrote_at) + ping_timeout <= now;
-        if is_stuck && !self.flights.values().any(is_timed) {
+        let is_timed =
+            |pending: &PendingRequest| matches!(pending.stage, WriteProgress::Writing(_));
+        let is_stuck = self.is_writing && heard.max(self.last_written_at) + ping_timeout <= now;
+        if is_stuck && !self.pending_requests.values().any(is_timed) {
             found.cause.get_or_insert(ConnFailure::Silent(ping_timeout));
         }
         let idle_at = self.idle_at(idle_ping);
         if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
             found.ping = Some(ping_timeout);
         }
-        if self.pinging || found.cause.is_some() {
+        if self.is_ping_in_flight || found.cause.is_some() {
             found.ping = None;
         }
-        let deadlines = self.flights.values().filter_map(|flight| flight.deadline(heard));
+        let deadlines =
+            self.pending_requests.values().filter_map(|pending| pending.deadline(heard));
         let look_again = idle_at.filter(|at| *at > now).unwrap_or(now + IDLE_PING);
-        self.watch_at = deadlines.fold(look_again, Millis::min);
+        self.next_deadline_check = deadlines.fold(look_again, Millis::min);
         found
     }
 
@@ -353,37 +379,46 @@ impl Socket {
     /// the server's limit may be shorter than the default.
     fn idle_at(&self, idle_ping: Duration) -> Option<Millis> {
         match self.dialect {
-            Dialect::V09 => {
-                self.flights.is_empty().then(|| self.heard_at + idle_ping.max(IDLE_PING))
+            Dialect::V09 => self
+                .pending_requests
+                .is_empty()
+                .then(|| self.last_received_at + idle_ping.max(IDLE_PING)),
+            Dialect::V010 => {
+                Some(self.last_written_at + (idle_ping / 4).clamp(IDLE_PING, MAX_SESSION_SILENCE))
             }
-            Dialect::V010 => Some(self.wrote_at + (idle_ping / 4).clamp(IDLE_PING, LEASE_PING)),
         }
     }
 }
 
-impl Overdue {
+impl TimeoutActions {
     /// Decides what follows from one request's timeout. Returns whether the request stays in
     /// flight.
-    fn keeps(&mut self, number: u64, flight: &mut Flight) -> bool {
-        let silent = ConnFailure::Silent(flight.timeout);
-        let is_stuck = matches!(flight.stage, Stage::Writing(_));
-        if flight.arriving && !flight.is_send() && flight.owner != Owner::Ping {
+    fn handle_overdue(&mut self, number: u64, pending: &mut PendingRequest) -> bool {
+        let silent = ConnFailure::Silent(pending.timeout);
+        let is_stuck = matches!(pending.stage, WriteProgress::Writing(_));
+        if pending.is_reply_arriving
+            && !pending.is_send()
+            && pending.recipient != ReplyRecipient::Ping
+        {
             // The reply has stopped halfway. The request fails only when the socket is closed,
             // which frees the reply's buffer.
             self.cause.get_or_insert(silent);
             return true;
         }
-        if let Some(frame) = flight.resend.take().filter(|_| !is_stuck && !flight.arriving) {
-            (flight.stage, flight.is_repeated) = (Stage::Queued, true);
+        if let Some(frame) =
+            pending.resend.take().filter(|_| !is_stuck && !pending.is_reply_arriving)
+        {
+            pending.stage = WriteProgress::Queued;
+            pending.is_repeated = true;
             self.resend.push((number, frame));
             return true;
         }
-        if is_stuck || flight.is_send() || flight.owner == Owner::Ping {
+        if is_stuck || pending.is_send() || pending.recipient == ReplyRecipient::Ping {
             self.cause.get_or_insert(silent);
         } else {
-            self.ping = Some(flight.timeout);
+            self.ping = Some(pending.timeout);
         }
-        self.timed_out.push(flight.owner.clone());
+        self.timed_out.push(pending.recipient.clone());
         false
     }
 }
@@ -395,10 +430,10 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A socket whose kernel took a whole send at time 0.
-    fn socket_with_send() -> Socket {
-        let mut socket = Socket::new(Millis(0), "east:8090".into(), Dialect::V09);
+    fn socket_with_send() -> OpenSocket {
+        let mut socket = OpenSocket::new(Millis(0), "east:8090".into(), Dialect::V09);
         let expect = Expect::Sent { partition: Some(0) };
-        socket.push(1, Flight::new(Owner::Call(Ticket(1)), expect, 1024, TIMEOUT));
+        socket.push(1, PendingRequest::new(ReplyRecipient::Call(Ticket(1)), expect, 1024, TIMEOUT));
         socket.handle_written(Millis(0), 1, true);
         socket
     }
@@ -426,6 +461,6 @@ mod tests {
         let mut socket = socket_with_send();
         socket.handle_kernel_progress(acked(9_000, 500));
         let overdue = socket.handle_timeout(Millis(10_000), TIMEOUT, IDLE_PING);
-        assert_eq!(overdue.timed_out, [Owner::Call(Ticket(1))]);
+        assert_eq!(overdue.timed_out, [ReplyRecipient::Call(Ticket(1))]);
     }
 }

@@ -13,9 +13,9 @@
 use std::collections::BTreeMap;
 
 use super::SocketId;
-use super::pool::Pool;
-use super::routes::{Located, Partition, Primary, Routes};
-use super::socket::{Answer, Flight};
+use super::pool::SocketPool;
+use super::routes::{Primary, PrimaryLookup, Routes, TopicPartition};
+use super::socket::{PendingRequest, RawReply};
 use crate::batch::TopicName;
 use crate::iggy_wire::v010::reply::{section_table, section_table_len};
 use crate::iggy_wire::v010::request::{FetchTarget, MOST_TARGETS};
@@ -29,7 +29,7 @@ use crate::time::Millis;
 const FETCH_BYTES: u32 = 1 << 20;
 
 #[derive(Default)]
-pub(super) struct Waits {
+pub(super) struct LongPolls {
     waits: BTreeMap<WaitId, Fetches>,
 }
 
@@ -43,10 +43,10 @@ struct Fetches {
     in_flight: BTreeMap<u64, Primary>,
 }
 
-impl Waits {
+impl LongPolls {
     /// Fails every wait, because the client ends. The fetches are cancelled, so that the logout
     /// does not queue behind them.
-    pub fn abandon(mut self, pool: &mut Pool) {
+    pub fn abandon(mut self, pool: &mut SocketPool) {
         while let Some(&id) = self.waits.keys().next() {
             self.finish(id, Err(Failure::Lost), pool);
         }
@@ -60,13 +60,14 @@ impl Waits {
         now: Millis,
         wait: Wait,
         routes: &mut Routes,
-        pool: &mut Pool,
+        pool: &mut SocketPool,
     ) -> Result<(), WireError> {
         let mut by_socket: BTreeMap<SocketId, (Primary, Vec<FetchTarget>)> = BTreeMap::new();
-        let (mut partition, mut unrouted) = (Partition { id: 0, topic: wait.topic }, Vec::new());
+        let mut partition = TopicPartition { id: 0, topic: wait.topic };
+        let mut unrouted = Vec::new();
         for &(id, offset) in &wait.targets {
             partition.id = id;
-            let Located::At(primary) = routes.locate(now, &partition, pool)? else {
+            let PrimaryLookup::At(primary) = routes.locate(now, &partition, pool)? else {
                 unrouted.push((id, Finding::Refused(ServerError::NOT_ACCEPTED)));
                 continue;
             };
@@ -90,14 +91,15 @@ impl Waits {
         let limits = PollLimits { wait: wait.duration, timeout, max_bytes: FETCH_BYTES };
         for (primary, targets) in by_socket.into_values() {
             for targets in targets.chunks(MOST_TARGETS) {
-                let (stream, topic) = (topic.stream.clone(), topic.topic.clone());
+                let stream = topic.stream.clone();
+                let topic = topic.topic.clone();
                 let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
                 let fetch = Fetch { stream, topic, limits, count, targets: targets.to_vec() };
                 let envelope = pool.login.next(true);
                 let context = Context { incarnation: 0, ..primary.context };
                 let frame = v010::encode_fetch(&fetch, Stamps { context, ..envelope.into() })?;
-                let flight = Flight::of_wait(wait.id, section_table_len(count), timeout);
-                pool.send(primary.socket, envelope.number, frame, flight);
+                let pending = PendingRequest::of_wait(wait.id, section_table_len(count), timeout);
+                pool.send(primary.socket, envelope.number, frame, pending);
                 in_flight.insert(envelope.number, primary.clone());
             }
         }
@@ -106,7 +108,7 @@ impl Waits {
 
     /// Cancels the fetches of a wait without reporting a result. Returns false if the wait had
     /// already ended.
-    pub fn cancel(&mut self, id: WaitId, pool: &mut Pool) -> bool {
+    pub fn cancel(&mut self, id: WaitId, pool: &mut SocketPool) -> bool {
         let Some(fetches) = self.waits.remove(&id) else { return false };
         for (number, primary) in fetches.in_flight {
             pool.cancel(primary.socket, number);
@@ -114,15 +116,16 @@ impl Waits {
         true
     }
 
-    pub fn finish(&mut self, id: WaitId, waited: Waited, pool: &mut Pool) {
+    pub fn finish(&mut self, id: WaitId, waited: Waited, pool: &mut SocketPool) {
         if self.cancel(id, pool) {
             pool.waited(id, waited);
         }
     }
 
     /// Ends one wait with a fetch on this socket, so that the server has room for a poll.
-    pub fn give_way(&mut self, socket: SocketId, pool: &mut Pool) {
-        let is_there = |it: &Fetches| it.in_flight.values().any(|primary| primary.socket == socket);
+    pub fn cancel_one_for_poll(&mut self, socket: SocketId, pool: &mut SocketPool) {
+        let is_there =
+            |fetches: &Fetches| fetches.in_flight.values().any(|primary| primary.socket == socket);
         if let Some((&id, _)) = self.waits.iter().find(|(_, fetches)| is_there(fetches)) {
             self.finish(id, Err(Failure::Refused(ServerError::TOO_MANY_POLLS)), pool);
         }
@@ -134,9 +137,9 @@ impl Waits {
         &mut self,
         now: Millis,
         id: WaitId,
-        answer: &Answer,
+        answer: &RawReply,
         routes: &mut Routes,
-        pool: &mut Pool,
+        pool: &mut SocketPool,
     ) -> Result<Option<ServerError>, WireError> {
         let Some(fetches) = self.waits.get_mut(&id) else { return Ok(None) };
         let Fetches { topic, partitions, waited_at, in_flight } = fetches;
@@ -149,7 +152,7 @@ impl Waits {
         for (section, _) in section_table(&answer.body)?.0 {
             let id = section.polled.partition;
             if section.status == ServerError::NOT_PRIMARY {
-                routes.doubt(&Partition { id, topic: topic.clone() }, primary.clone());
+                routes.mark_stale(&TopicPartition { id, topic: topic.clone() }, primary.clone());
             }
             findings.push(match (section.status, section.polled.count) {
                 (0, 0) => (id, Finding::CurrentOffset(section.polled.current_offset)),

@@ -2,7 +2,7 @@
 //!
 //! Each partition has its own leader, and topics are created at the metadata leader. A write that a
 //! node refuses as "not accepted" was not executed, so it can be repeated at any node. When a node
-//! keeps refusing the writes of a [`Target`], they move to the next node, and stay at the first
+//! keeps refusing the writes of a [`WriteTarget`], they move to the next node, and stay at the first
 //! that accepts them.
 //!
 //! An advertised address may lead to another cluster. A node that is not in the configuration
@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::node_conns::{NodeConns, Wanted};
+use super::node_conns::{ConnChoice, NodeConns};
 use super::nodes::Nodes;
 use super::quarantine::NodeQuarantine;
 use super::quorum;
@@ -28,29 +28,29 @@ use crate::shard::snapshot::ForeignNode;
 
 /// The writes that share a leader: the sends of one partition queue, or all topic creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Target {
+enum WriteTarget {
     Queue(u32),
     Metadata,
 }
 
-impl Target {
-    fn of(token: Token) -> Target {
+impl WriteTarget {
+    fn of(token: Token) -> WriteTarget {
         match token {
-            Token::Send(queue) => Target::Queue(queue.number()),
-            Token::Ensure(_) => Target::Metadata,
+            Token::Send(queue) => WriteTarget::Queue(queue.number()),
+            Token::Ensure(_) => WriteTarget::Metadata,
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Leader {
+struct KnownLeader {
     node: Option<Arc<str>>,
     rotation: Rotation,
 }
 
 /// The topic that a node must show to prove that it belongs to the cluster.
 #[derive(Debug)]
-struct Probe {
+struct NodeProbe {
     topic: TopicName,
     /// The expected creation time of the topic, in microseconds.
     created_at: u64,
@@ -63,28 +63,33 @@ pub(crate) struct LeaderCache {
     pub dialer: Dialer,
     /// The leader of each target that a node has refused at some time. All other targets use a
     /// configured address.
-    leaders: BTreeMap<Target, Leader>,
+    leaders: BTreeMap<WriteTarget, KnownLeader>,
     conns: BTreeMap<Arc<str>, NodeConns>,
-    probes: BTreeMap<Arc<str>, Probe>,
+    probes: BTreeMap<Arc<str>, NodeProbe>,
     quarantine: NodeQuarantine,
 }
 
 impl LeaderCache {
     pub fn new(dialer: Dialer) -> LeaderCache {
-        let (leaders, conns, probes, quarantine) = Default::default();
-        LeaderCache { dialer, leaders, conns, probes, quarantine }
+        LeaderCache {
+            dialer,
+            leaders: BTreeMap::new(),
+            conns: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            quarantine: NodeQuarantine::default(),
+        }
     }
 
     /// The connections to the leader for this request, if one was found.
     pub fn conns(&self, token: Token) -> Option<&NodeConns> {
-        let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
+        let node = self.leaders.get(&WriteTarget::of(token))?.node.as_ref()?;
         self.conns.get(node)
     }
 
     /// Picks one of the connections to the leader for this request, if a leader was found. See
     /// [`NodeConns::pick`].
-    pub fn pick(&mut self, ctx: &mut Ctx<'_>, token: Token, wanted: Wanted) -> Option<ConnId> {
-        let node = self.leaders.get(&Target::of(token))?.node.as_ref()?;
+    pub fn pick(&mut self, ctx: &mut Ctx<'_>, token: Token, wanted: ConnChoice) -> Option<ConnId> {
+        let node = self.leaders.get(&WriteTarget::of(token))?.node.as_ref()?;
         self.conns.get_mut(node)?.pick(ctx, &self.dialer, wanted)
     }
 
@@ -121,7 +126,7 @@ impl LeaderCache {
         token: Token,
         reply: &Result<Reply, Failure>,
     ) -> Option<String> {
-        let target = Target::of(token);
+        let target = WriteTarget::of(token);
         match reply {
             // Every node answers reads, so their success says nothing about the leader.
             Ok(Reply::Topic(_) | Reply::Options(_) | Reply::Polled(_)) => {}
@@ -138,7 +143,7 @@ impl LeaderCache {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        target: Target,
+        target: WriteTarget,
     ) -> Option<String> {
         if ctx.conns.takes_roster(conn) {
             self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
@@ -154,7 +159,7 @@ impl LeaderCache {
         let open = || NodeConns::new(ctx, &self.dialer, Some(node.clone()));
         self.conns.entry(node.clone()).or_insert_with(open);
         self.release_unused(ctx);
-        let what = if target == Target::Metadata { "new topics" } else { "sends" };
+        let what = if target == WriteTarget::Metadata { "new topics" } else { "sends" };
         Some(format!("{here} does not accept {what} (58): trying {node}"))
     }
 
@@ -172,12 +177,12 @@ impl LeaderCache {
             let conn = conns.any_up(ctx).filter(|conn| ctx.conns.slot(*conn).guest().is_some());
             let Some(conn) = conn.filter(|_| !self.probes.contains_key(node)) else { continue };
             let queue = self.leaders.iter().find_map(|(target, leader)| match target {
-                Target::Queue(queue) if leader.node.as_ref() == Some(node) => Some(*queue),
+                WriteTarget::Queue(queue) if leader.node.as_ref() == Some(node) => Some(*queue),
                 _ => None,
             });
             if let Some((topic, created_at)) = known_topic(queue) {
                 self.request(ctx, conn, look_up(&topic), Purpose::VerifyNode);
-                self.probes.insert(node.clone(), Probe { topic, created_at, passed: false });
+                self.probes.insert(node.clone(), NodeProbe { topic, created_at, passed: false });
             }
         }
     }
@@ -196,7 +201,7 @@ impl LeaderCache {
         let Ok(Reply::Topic(info)) = reply else { return None };
         let Some(why) = quorum::stranger(info.as_ref(), &probe.topic, probe.created_at) else {
             self.quarantine.remove(&address);
-            self.probes.insert(address, Probe { passed: true, ..probe });
+            self.probes.insert(address, NodeProbe { passed: true, ..probe });
             return None;
         };
         self.quarantine.insert(&address, why.clone(), ctx.now.mono);
@@ -208,8 +213,11 @@ impl LeaderCache {
     }
 
     fn release_unused(&mut self, ctx: &mut Ctx<'_>) {
-        let leads = |node: &_| self.leaders.values().any(|it| it.node.as_ref() == Some(node));
-        for conn in self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|it| it.1.all()) {
+        let leads =
+            |node: &_| self.leaders.values().any(|leader| leader.node.as_ref() == Some(node));
+        for conn in
+            self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|(_, conns)| conns.all())
+        {
             ctx.conns.release_slot(self.dialer.feed, conn, ctx.out);
         }
     }

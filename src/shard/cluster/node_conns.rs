@@ -11,11 +11,11 @@ use crate::shard::pipeline::conns::DOWNSTREAM_CONNECTIONS;
 use crate::shard::pipeline::context::Ctx;
 
 /// The most connections for healthy destinations.
-const PLAIN: usize = DOWNSTREAM_CONNECTIONS - 1;
+const MAX_HEALTHY_CONNS: usize = DOWNSTREAM_CONNECTIONS - 1;
 
 /// Which connection a request should take.
 #[derive(Clone, Copy)]
-pub(crate) enum Wanted {
+pub(crate) enum ConnChoice {
     /// The connection with the fewest requests in flight. If all are busy and there are fewer than
     /// `most`, one more is opened, so that a busy partition gets a TCP window of its own.
     Plain { most: usize },
@@ -29,13 +29,13 @@ pub(crate) struct NodeConns {
     /// The node, or `None` for the first configured address that answers.
     node: Option<Arc<str>>,
     /// The connections that have been opened. The first always exists, and the last is for
-    /// [`Wanted::Suspect`].
-    slots: [Option<ConnId>; PLAIN + 1],
+    /// [`ConnChoice::Suspect`].
+    slots: [Option<ConnId>; MAX_HEALTHY_CONNS + 1],
 }
 
 impl NodeConns {
     pub fn new(ctx: &mut Ctx<'_>, dialer: &Dialer, node: Option<Arc<str>>) -> NodeConns {
-        let mut slots = [None; PLAIN + 1];
+        let mut slots = [None; MAX_HEALTHY_CONNS + 1];
         slots[0] = Some(dialer.assign(ctx, node.as_ref()));
         NodeConns { node, slots }
     }
@@ -50,14 +50,19 @@ impl NodeConns {
 
     /// Returns the wanted connection, and opens it if necessary. Until it is up, any other
     /// connection to the node stands in.
-    pub fn pick(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, wanted: Wanted) -> Option<ConnId> {
+    pub fn pick(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        dialer: &Dialer,
+        wanted: ConnChoice,
+    ) -> Option<ConnId> {
         let other = self.any_up(ctx)?;
-        let Wanted::Plain { most } = wanted else {
-            let own =
-                self.slots[PLAIN].get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
+        let ConnChoice::Plain { most } = wanted else {
+            let own = self.slots[MAX_HEALTHY_CONNS]
+                .get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
             return Some(if ctx.conns.is_up(*own) { *own } else { other });
         };
-        let plain = &mut self.slots[..PLAIN];
+        let plain = &mut self.slots[..MAX_HEALTHY_CONNS];
         let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).in_flight;
         let up = plain.iter().flatten().copied().filter(|conn| ctx.conns.is_up(*conn));
         let best = up.min_by_key(in_flight);
@@ -78,9 +83,12 @@ impl NodeConns {
     pub fn handle_down(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, conn: ConnId) {
         let is_silent = matches!(ctx.conns.slot(conn).down_cause, Some(ConnFailure::Silent(_)));
         if is_silent && self.slots.contains(&Some(conn)) {
-            self.slots[PLAIN].get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
+            self.slots[MAX_HEALTHY_CONNS]
+                .get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
         }
-        if let Some(slot) = self.slots[1..PLAIN].iter_mut().find(|slot| **slot == Some(conn)) {
+        if let Some(slot) =
+            self.slots[1..MAX_HEALTHY_CONNS].iter_mut().find(|slot| **slot == Some(conn))
+        {
             *slot = None;
             ctx.conns.release_slot(dialer.feed, conn, ctx.out);
         }

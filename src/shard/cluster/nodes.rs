@@ -64,12 +64,12 @@ impl Nodes {
     pub fn new(configured: &[String], roster: &[Node], place: &Place) -> Nodes {
         let mut nodes = Nodes::default();
         for address in configured {
-            nodes.configured.extend(once(&nodes.configured, address.as_str().into()));
+            nodes.configured.extend(unless_known(&nodes.configured, address.as_str().into()));
         }
         for address in roster.iter().filter_map(|node| address_of(node, place)) {
-            match once(&nodes.advertised, address.clone()) {
+            match unless_known(&nodes.advertised, address.clone()) {
                 Some(new) => nodes.advertised.push(new),
-                None => nodes.shared.extend(once(&nodes.shared, address)),
+                None => nodes.shared.extend(unless_known(&nodes.shared, address)),
             }
         }
         nodes.count = if roster.is_empty() { nodes.configured.len() } else { roster.len() };
@@ -112,28 +112,40 @@ impl Nodes {
     /// none does, as behind NAT, the operator is trusted to have listed every node. Each configured
     /// address beyond the number of nodes is then assumed to be a duplicate.
     pub fn told_apart(&self, places: &[Place]) -> usize {
-        let of_peer = |peer: &str| self.advertised.iter().position(|it| same_address(it, peer));
-        let name_of = |place: &Place| of_peer(&place.peer).or_else(|| of_peer(&place.address));
-        let is_one = |name: usize| !self.is_shared(&self.advertised[name]);
-        let (mut peers, mut names) = (Vec::new(), Vec::new());
-        let (mut named, mut unnamed, mut again) = (0_usize, 0, 0);
+        let advertised_index =
+            |peer: &str| self.advertised.iter().position(|address| same_address(address, peer));
+        let index_of = |place: &Place| {
+            advertised_index(&place.peer).or_else(|| advertised_index(&place.address))
+        };
+        let is_unique = |name: usize| !self.is_shared(&self.advertised[name]);
+        let mut peers = Vec::new();
+        let mut names = Vec::new();
+        let mut named = 0_usize;
+        let mut unnamed = 0;
+        let mut duplicates = 0;
         for place in places {
-            let name = name_of(place);
+            let name = index_of(place);
             let is_new =
-                !peers.contains(&&place.peer) && !name.is_some_and(|it| names.contains(&it));
+                !peers.contains(&&place.peer) && !name.is_some_and(|name| names.contains(&name));
             peers.push(&place.peer);
             names.extend(name);
             match name {
-                _ if !is_new => again += 1,
+                _ if !is_new => duplicates += 1,
                 Some(_) => named += 1,
                 None => unnamed += 1,
             }
         }
-        let calls = |address: &Arc<str>| of_peer(address).is_some_and(is_one);
-        let tells = names.iter().any(|name| is_one(*name)) || self.configured.iter().any(calls);
-        let spare = (self.configured.len().saturating_sub(again)).saturating_sub(self.count);
-        let sure = if tells { named } else { (named + unnamed).saturating_sub(spare) };
-        sure.max(usize::from(!places.is_empty()))
+        let identifies_node = |address: &Arc<str>| advertised_index(address).is_some_and(is_unique);
+        let can_identify = names.iter().any(|name| is_unique(*name))
+            || self.configured.iter().any(identifies_node);
+        let possible_duplicates =
+            (self.configured.len().saturating_sub(duplicates)).saturating_sub(self.count);
+        let certain = if can_identify {
+            named
+        } else {
+            (named + unnamed).saturating_sub(possible_duplicates)
+        };
+        certain.max(usize::from(!places.is_empty()))
     }
 
     /// Whether several nodes advertise this address, so that it identifies none of them.
@@ -161,7 +173,7 @@ impl Nodes {
     pub fn to_try(&self) -> Vec<Arc<str>> {
         let mut all = self.configured.clone();
         for address in &self.advertised {
-            all.extend(once(&all, address.clone()));
+            all.extend(unless_known(&all, address.clone()));
         }
         all
     }
@@ -169,7 +181,9 @@ impl Nodes {
     /// Explains to the operator that too few nodes answered, with advice if addresses are missing
     /// or ambiguous.
     pub fn too_few(&self, heard: Heard, silent: &str) -> String {
-        let (count, majority, configured) = (self.count, self.majority(), self.configured.len());
+        let count = self.count;
+        let majority = self.majority();
+        let configured = self.configured.len();
         let Heard { nodes, answers } = heard;
         let few = if configured < count {
             let advertised = self.advertised.len();
@@ -203,7 +217,7 @@ pub(crate) fn next_after<T>(
 }
 
 /// Returns the address unless it is already in `known`.
-fn once(known: &[Arc<str>], address: Arc<str>) -> Option<Arc<str>> {
+fn unless_known(known: &[Arc<str>], address: Arc<str>) -> Option<Arc<str>> {
     (!known.iter().any(|known| same_address(known, &address))).then_some(address)
 }
 

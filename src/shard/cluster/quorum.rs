@@ -21,7 +21,7 @@ use crate::time::UnixMicros;
 
 /// An offset beyond the end of every partition. A poll there returns the last offset and no
 /// message. It is half the maximum, so that the server can add to it without an overflow.
-const BEYOND: u64 = u64::MAX / 2;
+const OFFSET_BEYOND_END: u64 = u64::MAX / 2;
 
 /// The sequence of queries to one node.
 #[derive(Clone, Debug)]
@@ -29,11 +29,11 @@ pub struct EndOffsetQuery {
     topic: TopicName,
     partition: u32,
     created_at: u64,
-    question: Question,
+    step: EndOffsetStep,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Question {
+enum EndOffsetStep {
     Identity,
     End,
     Last,
@@ -64,41 +64,46 @@ impl EndOffsetQuery {
     /// Prepares the queries for one node. `created_at` is the topic's creation time as a configured
     /// address reports it.
     pub fn new(topic: &TopicName, partition: u32, created_at: u64) -> EndOffsetQuery {
-        EndOffsetQuery { topic: topic.clone(), partition, created_at, question: Question::Identity }
+        EndOffsetQuery {
+            topic: topic.clone(),
+            partition,
+            created_at,
+            step: EndOffsetStep::Identity,
+        }
     }
 
     /// The next request.
     pub fn request(&self) -> Request {
         let TopicName { stream, topic } = self.topic.clone();
-        let from = match self.question {
-            Question::Identity => return Request::Topic { stream, topic },
-            Question::End => PollFrom::Offset(BEYOND),
-            Question::Last => PollFrom::Last,
+        let from = match self.step {
+            EndOffsetStep::Identity => return Request::Topic { stream, topic },
+            EndOffsetStep::End => PollFrom::Offset(OFFSET_BEYOND_END),
+            EndOffsetStep::Last => PollFrom::Last,
         };
         Request::Poll { stream, topic, partition: self.partition, from, count: 1 }
     }
 
     /// Handles a reply. Returns `None` if another request is needed.
     pub fn answered(&mut self, result: &Result<Reply, Failure>) -> Option<Result<u64, Silence>> {
-        match (self.question, result) {
-            (Question::Identity, Ok(Reply::Topic(info))) => {
+        match (self.step, result) {
+            (EndOffsetStep::Identity, Ok(Reply::Topic(info))) => {
                 if let Some(why) = stranger(info.as_ref(), &self.topic, self.created_at) {
                     return Some(Err(Silence::Stranger(why)));
                 }
-                self.question = Question::End;
+                self.step = EndOffsetStep::End;
                 None
             }
-            (Question::End, Ok(Reply::Polled(polled))) => match self.end(polled) {
+            (EndOffsetStep::End, Ok(Reply::Polled(polled))) => match self.end(polled) {
                 Ok(0) => {
-                    self.question = Question::Last;
+                    self.step = EndOffsetStep::Last;
                     None
                 }
                 end => Some(end),
             },
-            (Question::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
+            (EndOffsetStep::Last, Ok(Reply::Polled(polled))) => Some(self.end(polled)),
             // The reply is too large, so a message exists. The previous poll gave 0 as the last
             // offset, so it is the only one.
-            (Question::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
+            (EndOffsetStep::Last, Err(Failure::TooLarge { .. })) => Some(Ok(1)),
             (_, Err(failure)) => Some(Err(Silence::Mute(failure.to_string()))),
             (_, Ok(_)) => Some(Err(Silence::Mute("unexpected reply type".into()))),
         }
@@ -106,7 +111,8 @@ impl EndOffsetQuery {
 
     fn end(&self, polled: &Polled) -> Result<u64, Silence> {
         if polled.partition != self.partition {
-            let (asked, seen) = (self.partition, polled.partition);
+            let asked = self.partition;
+            let seen = polled.partition;
             let why = format!("asked for partition {asked}, partition {seen} answered");
             return Err(Silence::Mute(why));
         }

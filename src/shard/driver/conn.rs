@@ -28,14 +28,16 @@ use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::Call;
 pub use crate::shard::client::IDLE_PING;
-use crate::shard::client::{Client, ClientOptions, Memory, Output, SocketId, SocketProgress};
+use crate::shard::client::{
+    Client, ClientOptions, ClientOutput, SessionCache, SocketId, SocketProgress,
+};
 use crate::shard::event::{ConnFailure, ConnId, Input, Ticket};
 use crate::shard::mirror::bottleneck::TcpCounters;
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 
 /// How long the timer sleeps when nothing is due.
-const FAR: Duration = Duration::from_secs(3600);
+const IDLE_TIMER_SLEEP: Duration = Duration::from_secs(3600);
 
 /// While it sends a request of at least this many bytes, TCP takes enough samples for a useful
 /// round-trip time.
@@ -57,14 +59,14 @@ pub struct Dial {
 
 /// A connection, from its dial to its [`crate::shard::event::Event::ConnDown`].
 pub struct Conn {
-    shared: Rc<Shared>,
+    shared: Rc<ConnState>,
 }
 
 /// The state that a [`Conn`] shares with its tasks, which all run on one thread.
-pub(super) struct Shared {
+pub(super) struct ConnState {
     pub(super) dial: Dial,
     client: RefCell<Client>,
-    sockets: RefCell<BTreeMap<SocketId, Rc<Socket>>>,
+    sockets: RefCell<BTreeMap<SocketId, Rc<SocketHandle>>>,
     /// The instant from which the client's [`Millis`] count.
     start: Instant,
     /// When the timer task will wake by itself. If a deadline moves before that, `timer` wakes it.
@@ -72,7 +74,7 @@ pub(super) struct Shared {
     timer: RefCell<Option<Waker>>,
     /// When the timer task next reads the kernel's counters of the sockets, or `None` while they
     /// are idle.
-    meter_at: Cell<Option<Millis>>,
+    next_meter_read: Cell<Option<Millis>>,
     /// Whether large poll replies are verified while they arrive. See
     /// [`crate::shard::event::Output::ScanPolls`].
     pub(super) scans_polls: Cell<bool>,
@@ -81,45 +83,47 @@ pub(super) struct Shared {
 }
 
 /// What a socket's task shares with the rest of its connection.
-pub(super) struct Socket {
+pub(super) struct SocketHandle {
     pub id: SocketId,
     pub task: ConnTask<ConnFailure>,
     pub unsent: RefCell<VecDeque<Frame>>,
     /// The kernel's counters at the latest [`Conn::take_counters`].
-    counted: Cell<TcpCounters>,
+    reported_counters: Cell<TcpCounters>,
     meter: RefCell<SocketMeter>,
     /// A request of at least [`LONG_REQUEST`] bytes has been written since the latest reply.
-    has_sent_long: Cell<bool>,
+    has_sent_long_request: Cell<bool>,
 }
 
 impl Dial {
     /// Creates the protocol state machine, whose first output opens a socket.
-    pub(super) fn client(&self, memory: Memory) -> Client {
-        let (conn, cluster, node) = (self.conn, self.cluster.clone(), self.node.clone());
+    pub(super) fn client(&self, session_cache: SessionCache) -> Client {
+        let conn = self.conn;
+        let cluster = self.cluster.clone();
+        let node = self.node.clone();
         let entropy = Box::new(|bytes: &mut [u8]| {
             SystemRandom::new().fill(bytes).expect("the kernel has random bytes");
         });
-        Client::new(ClientOptions { conn, cluster, node, memory, entropy })
+        Client::new(ClientOptions { conn, cluster, node, session_cache, entropy })
     }
 }
 
 impl Conn {
     /// Starts to connect and to log in. The result arrives as an event.
     pub fn open(dial: Dial) -> Conn {
-        Conn::reopen(dial, Memory::default())
+        Conn::reopen(dial, SessionCache::default())
     }
 
     /// Like [`Conn::open`], but reuses the protocol version and the sessions of earlier connections
     /// to the cluster.
-    pub(super) fn reopen(dial: Dial, memory: Memory) -> Conn {
-        let shared = Rc::new(Shared {
-            client: RefCell::new(dial.client(memory)),
+    pub(super) fn reopen(dial: Dial, session_cache: SessionCache) -> Conn {
+        let shared = Rc::new(ConnState {
+            client: RefCell::new(dial.client(session_cache)),
             dial,
             sockets: RefCell::default(),
             start: Instant::now(),
             alarm_at: Cell::default(),
             timer: RefCell::default(),
-            meter_at: Cell::default(),
+            next_meter_read: Cell::default(),
             scans_polls: Cell::default(),
             strays: Cell::default(),
             log: RefCell::default(),
@@ -132,18 +136,17 @@ impl Conn {
     /// Sends a request, whose result arrives as an event. See
     /// [`crate::shard::event::Command::Request`].
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
-        let call = (ticket, request);
-        self.shared.drive(|client, now| client.request(now, call, reply_limit, timeout));
+        self.shared.drive(|client, now| client.request(now, ticket, request, reply_limit, timeout));
     }
 
     /// Like [`Conn::request`]. It takes any call, such as one about consumer groups.
     pub(super) fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
-        self.shared.drive(|client, now| client.call(now, (ticket, call), reply_limit, timeout));
+        self.shared.drive(|client, now| client.call(now, ticket, call, reply_limit, timeout));
     }
 
     /// Sends a query. The answer is the undecoded body of its reply.
     pub(super) fn query(&self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
-        self.shared.drive(|client, _| client.query((ticket, query), limit, timeout));
+        self.shared.drive(|client, _| client.query(ticket, query, limit, timeout));
     }
 
     pub(super) fn wait(&self, command: WaitCommand) {
@@ -168,7 +171,7 @@ impl Conn {
         let mut sum = TcpCounters::default();
         for socket in self.shared.sockets.borrow().values() {
             let Some(counters) = socket.task.fd().and_then(tcp::counters) else { continue };
-            sum += counters.since(socket.counted.replace(counters));
+            sum += counters.since(socket.reported_counters.replace(counters));
         }
         sum
     }
@@ -179,7 +182,7 @@ impl Conn {
     }
 }
 
-impl Shared {
+impl ConnState {
     /// Calls the client, and performs the outputs that follow.
     pub(super) fn drive<T>(self: &Rc<Self>, call: impl FnOnce(&mut Client, Millis) -> T) -> T {
         let mut client = self.client.borrow_mut();
@@ -206,22 +209,22 @@ impl Shared {
     }
 
     fn next_alarm(&self, client: &Client) -> Option<Millis> {
-        client.poll_timeout().into_iter().chain(self.meter_at.get()).min()
+        client.poll_timeout().into_iter().chain(self.next_meter_read.get()).min()
     }
 
     /// Counts a frame that is sent or received, and makes sure that the timer reads the socket's
     /// counters soon.
-    pub(super) fn count_frame(&self, socket: &Socket, bytes: usize) {
+    pub(super) fn count_frame(&self, socket: &SocketHandle, bytes: usize) {
         socket.meter.borrow_mut().count_frame(bytes as u64);
-        if self.meter_at.get().is_none() {
-            self.meter_at.set(Some(self.now() + METER_INTERVAL));
+        if self.next_meter_read.get().is_none() {
+            self.next_meter_read.set(Some(self.now() + METER_INTERVAL));
         }
     }
 
     /// If a large request has just been sent, reports the round-trip time that TCP measured for it.
     /// Call this before the reply is delivered.
-    pub(super) fn report_round_trip(&self, socket: &Socket) {
-        let fd = socket.task.fd().filter(|_| socket.has_sent_long.take());
+    pub(super) fn report_round_trip(&self, socket: &SocketHandle) {
+        let fd = socket.task.fd().filter(|_| socket.has_sent_long_request.take());
         if let Some(round_trip) = fd.and_then(tcp::round_trip) {
             let event = ConnEvent::RoundTrip(self.dial.conn, round_trip);
             self.dial.events.push_input(Input::Conn(event));
@@ -230,7 +233,7 @@ impl Shared {
 
     /// Reads the kernel's counters of the socket, and adds them to the cluster's traffic metrics.
     /// Returns the progress since the previous call.
-    pub(super) fn read_meter(&self, socket: &Socket) -> Option<SocketProgress> {
+    pub(super) fn read_meter(&self, socket: &SocketHandle) -> Option<SocketProgress> {
         let mut meter = socket.meter.borrow_mut();
         let counters = socket.task.fd().and_then(tcp::progress);
         let progress = counters.map(|counters| meter.handle_counters(self.now(), counters));
@@ -240,7 +243,7 @@ impl Shared {
 
     /// Lets the client check its deadlines. It first learns what the kernel has transferred, so
     /// that a request on a slow but working link does not time out.
-    fn handle_alarm(&self, client: &mut Client, now: Millis) {
+    fn check_deadlines(&self, client: &mut Client, now: Millis) {
         let mut is_moving = false;
         for socket in self.sockets.borrow().values() {
             if let Some(progress) = self.read_meter(socket) {
@@ -248,43 +251,43 @@ impl Shared {
                 is_moving |= progress.received_at.is_some() || socket.meter.borrow().is_sending();
             }
         }
-        self.meter_at.set(is_moving.then(|| now + METER_INTERVAL));
+        self.next_meter_read.set(is_moving.then(|| now + METER_INTERVAL));
         client.handle_timeout(now);
     }
 
-    fn perform(self: &Rc<Self>, output: Output) {
+    fn perform(self: &Rc<Self>, output: ClientOutput) {
         let cluster = &self.dial.cluster.key;
         match output {
-            Output::Open { socket: id, address } => {
-                let socket = Rc::new(Socket {
+            ClientOutput::Open { socket: id, address } => {
+                let socket = Rc::new(SocketHandle {
                     id,
                     task: ConnTask::new(),
                     unsent: RefCell::default(),
-                    counted: Cell::default(),
+                    reported_counters: Cell::default(),
                     meter: RefCell::default(),
-                    has_sent_long: Cell::default(),
+                    has_sent_long_request: Cell::default(),
                 });
                 self.sockets.borrow_mut().insert(id, socket.clone());
                 monoio::spawn(run_socket(self.clone(), socket, address));
             }
-            Output::Write { socket, number, frame } => {
+            ClientOutput::Write { socket, number, frame } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
                     self.count_frame(socket, frame.len());
-                    socket.has_sent_long.update(|has| has || frame.len() >= LONG_REQUEST);
+                    socket.has_sent_long_request.update(|has| has || frame.len() >= LONG_REQUEST);
                     socket.unsent.borrow_mut().push_back(Frame { number, bytes: frame });
                     socket.task.wake();
                 }
             }
-            Output::Reset { socket } => {
+            ClientOutput::Reset { socket } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
                     // Read the kernel's counters first, because the reset clears them.
                     self.read_meter(socket);
                     socket.task.fail(ConnFailure::Closed);
                 }
             }
-            Output::Event(event) => self.dial.events.push_input(event),
-            Output::ConnEvent(event) => self.dial.events.push_input(Input::Conn(event)),
-            Output::Stray { size } => {
+            ClientOutput::Event(event) => self.dial.events.push_input(event),
+            ClientOutput::ConnEvent(event) => self.dial.events.push_input(Input::Conn(event)),
+            ClientOutput::Stray { size } => {
                 let total = self.strays.get() + 1;
                 self.strays.set(total);
                 if let Some(left_out) = self.log.borrow_mut().allow(Instant::now()) {
@@ -294,7 +297,7 @@ impl Shared {
                     );
                 }
             }
-            Output::NodeUnreachable(error) => {
+            ClientOutput::NodeUnreachable(error) => {
                 if let Some(left_out) = self.log.borrow_mut().allow(Instant::now()) {
                     let advice = match error.is_tls() {
                         true => "change what the error names",
@@ -310,7 +313,7 @@ impl Shared {
     }
 }
 
-async fn run_socket(shared: Rc<Shared>, socket: Rc<Socket>, address: Arc<str>) {
+async fn run_socket(shared: Rc<ConnState>, socket: Rc<SocketHandle>, address: Arc<str>) {
     let id = socket.id;
     let cause = match login::open(&shared, &socket, &address).await {
         Ok((stream, place, intake)) => {
@@ -325,9 +328,10 @@ async fn run_socket(shared: Rc<Shared>, socket: Rc<Socket>, address: Arc<str>) {
     shared.drive(|client, now| client.handle_closed(now, id, cause));
 }
 
-async fn run_timer(shared: Rc<Shared>) {
+async fn run_timer(shared: Rc<ConnState>) {
     while !shared.client.borrow().has_ended() {
-        let at = shared.next_alarm(&shared.client.borrow()).unwrap_or(shared.now() + FAR);
+        let at =
+            shared.next_alarm(&shared.client.borrow()).unwrap_or(shared.now() + IDLE_TIMER_SLEEP);
         shared.alarm_at.set(at);
         let deadline = shared.start + Duration::from_millis(at.0);
         let mut sleep = pin!(monoio::time::sleep_until(deadline.into()));
@@ -339,7 +343,7 @@ async fn run_timer(shared: Rc<Shared>) {
             sleep.as_mut().poll(cx).map(|()| true)
         });
         if has_rung.await {
-            shared.drive(|client, now| shared.handle_alarm(client, now));
+            shared.drive(|client, now| shared.check_deadlines(client, now));
         }
     }
 }

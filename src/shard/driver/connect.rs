@@ -27,7 +27,7 @@ use super::tls::TlsError;
 use super::transport::{HandshakeError, Transport};
 use crate::config::{ClusterPlan, Credentials};
 use crate::gateway::handshake::{Answer, Hello, Refusal};
-use crate::shard::client::pacer::End;
+use crate::shard::client::pacer::LoginEnd;
 use crate::shard::event::{ConnFailure, Place, TlsFault};
 
 /// A connect that fails later than this had no answer from the node. For a host that is off, the
@@ -49,7 +49,7 @@ pub(super) type Opened<T> = (Stream, Place, T);
 
 /// The way to one node.
 #[derive(Clone, Copy)]
-struct Route<'a> {
+struct DialRoute<'a> {
     /// `host:port` of the node.
     address: &'a str,
     /// `host:port` of the gateway in between.
@@ -57,7 +57,7 @@ struct Route<'a> {
     access: &'a Access,
 }
 
-impl Route<'_> {
+impl DialRoute<'_> {
     /// `host:port` of what the socket connects to.
     fn first_hop(&self) -> &str {
         self.gateway.unwrap_or(self.address)
@@ -132,7 +132,7 @@ impl Connector<'_> {
         let mut gateways = access.gateways.iter().map(String::as_str);
         let (mut gateway, mut causes, mut refusal) = (gateways.next(), Vec::new(), None);
         loop {
-            let error = match self.try_name(Route { address, gateway, access }, log_in).await {
+            let error = match self.try_name(DialRoute { address, gateway, access }, log_in).await {
                 Err(error) if gateway.is_some() && !self.task.is_ending() => error,
                 outcome => return outcome,
             };
@@ -142,7 +142,7 @@ impl Connector<'_> {
                 ConnFailure::Lost(why) => {
                     let why =
                         format!("{why}; if the node expects TLS, the gateway needs --node-tls");
-                    causes.push(Route { address, gateway, access }.explain(&why));
+                    causes.push(DialRoute { address, gateway, access }.explain(&why));
                 }
                 // The node has answered, and would answer the same through another gateway.
                 error => return Err(error),
@@ -159,7 +159,7 @@ impl Connector<'_> {
 
     async fn try_name<T>(
         &self,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
     ) -> Result<Opened<T>, ConnFailure> {
         let (limit, mut started) = (self.cluster.connect_timeout, Instant::now());
@@ -199,7 +199,7 @@ impl Connector<'_> {
     /// The wait for the login's turn does not count, so it moves `started` forward.
     async fn try_in_turn<T>(
         &self,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         to: SocketAddr,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
         started: &mut Instant,
@@ -219,14 +219,14 @@ impl Connector<'_> {
                 Err(Failed { error: ConnFailure::Dial { .. } | ConnFailure::Tls { .. }, .. })
             );
             let is_silent = attempt.timeout().is_some() || (is_lost && attempt.elapsed() > SLOW);
-            turn.end(if is_silent { End::TimedOut } else { End::Answered });
+            turn.end(if is_silent { LoginEnd::TimedOut } else { LoginEnd::Answered });
         }
         outcome
     }
 
     async fn wait_for_turn(
         &self,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         to: SocketAddr,
     ) -> Result<Option<HeldTurn>, Failed> {
         if !(self.needs_turn)(&route.access.credentials) {
@@ -248,7 +248,7 @@ impl Connector<'_> {
     async fn try_socket<T>(
         &self,
         attempt: &Attempt<'_, ConnFailure>,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         to: SocketAddr,
         limit: Duration,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
@@ -302,7 +302,7 @@ impl Connector<'_> {
     /// tells nodes apart by that address, so it must never be the gateway's.
     async fn ask_gateway(
         &self,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         transport: &mut Transport,
         time_left: Duration,
     ) -> Result<SocketAddr, ConnFailure> {
@@ -318,7 +318,7 @@ impl Connector<'_> {
 
     fn no_handshake(
         &self,
-        route: Route<'_>,
+        route: DialRoute<'_>,
         error: HandshakeError,
         timeout: Option<String>,
     ) -> Failed {
@@ -338,7 +338,7 @@ impl Connector<'_> {
     }
 
     /// The error for a port that answers in the protocol that the cluster is not set to.
-    async fn find_mismatch(&self, route: Route<'_>, to: SocketAddr) -> Option<ConnFailure> {
+    async fn find_mismatch(&self, route: DialRoute<'_>, to: SocketAddr) -> Option<ConnFailure> {
         let probe = Probe { task: self.task, to, limit: self.cluster.connect_timeout / 2 };
         if route.access.tls.is_some() {
             return probe.finds_plain().await.then(|| self.plain_port(route));
@@ -346,7 +346,7 @@ impl Connector<'_> {
         probe.finds_tls(route.address).await.then(|| self.tls_port(route))
     }
 
-    fn tls_port(&self, route: Route<'_>) -> ConnFailure {
+    fn tls_port(&self, route: DialRoute<'_>) -> ConnFailure {
         route.tls_error(&format!(
             "the port expects TLS, and this connection is plain; add [clusters.{}.tls], or \
              tls=true in connection_string",
@@ -354,7 +354,7 @@ impl Connector<'_> {
         ))
     }
 
-    fn plain_port(&self, route: Route<'_>) -> ConnFailure {
+    fn plain_port(&self, route: DialRoute<'_>) -> ConnFailure {
         let remedy = match route.gateway {
             Some(_) => "start the gateway with --tls-cert and --tls-key",
             None => "enable TLS on the server",
@@ -367,9 +367,9 @@ impl Connector<'_> {
     }
 
     /// Names the fault and the key that corrects it.
-    fn refused(&self, route: Route<'_>, TlsError { fault, why }: &TlsError) -> ConnFailure {
+    fn refused(&self, route: DialRoute<'_>, TlsError { fault, why }: &TlsError) -> ConnFailure {
         let table = format!("[clusters.{}.tls]", self.cluster.key);
-        let said = match fault {
+        let explanation = match fault {
             TlsFault::WrongAuthority => format!(
                 "the server's certificate is not signed by a trusted authority ({why}); set \
                  ca_file in {table} to the certificate of its authority"
@@ -388,7 +388,7 @@ impl Connector<'_> {
             TlsFault::Setup => format!("{why}; correct ca_file or domain in {table}"),
             _ => format!("the handshake failed ({why}); see the server's log"),
         };
-        route.tls_error(&said)
+        route.tls_error(&explanation)
     }
 }
 

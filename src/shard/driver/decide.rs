@@ -24,7 +24,8 @@ impl Decider for Pipeline {
         let shard = &mut status.shard;
         (shard.buffered, shard.buffer_limit) = self.buffered();
         (shard.saves, shard.save_failures) = self.saves();
-        (shard.feeds, status.routed) = (self.snapshot(now), self.routed(now));
+        shard.feeds = self.snapshot(now);
+        status.routed = self.routed(now);
         status.offsets.maps = self.feeds.offset_maps();
         status.lag_times = self.feeds.lag_times(now);
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));

@@ -25,9 +25,11 @@ pub(super) async fn run<E: Clone>(
 ) {
     let (mut reading, mut writing) = stream.into_split();
     {
-        let (mut reader, mut writer) = (pin!(reader(&mut reading)), pin!(writer(&mut writing)));
+        let mut reader = pin!(reader(&mut reading));
+        let mut writer = pin!(writer(&mut writing));
         let mut watchdog = pin!(watchdog);
-        let (mut read_done, mut write_done) = (false, false);
+        let mut read_done = false;
+        let mut write_done = false;
         poll_fn(|cx| {
             read_done = read_done || reader.as_mut().poll(cx).is_ready();
             write_done = write_done || writer.as_mut().poll(cx).is_ready();

@@ -24,7 +24,7 @@ use monoio::buf::IoBuf;
 use monoio::fs::{File, OpenOptions};
 use rkyv::util::AlignedVec;
 
-use self::faults::Verdict;
+use self::faults::InjectedFault;
 pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
 pub use crate::compat::paths::shard_driver_files::*;
@@ -67,7 +67,7 @@ impl StateDir {
         Save::new(&self.path, source, shard, image, self.direct.load(Ordering::Relaxed))
     }
 
-    fn remember_refusal(&self) {
+    fn disable_direct_io(&self) {
         if self.direct.swap(false, Ordering::Relaxed) {
             tracing::warn!(
                 state_dir = %self.path.display(),
@@ -80,24 +80,24 @@ impl StateDir {
 /// Performs one save to completion. It needs a monoio runtime, with timers if `faults` has pauses.
 /// Do not drop the future early, because completed operations are not undone.
 pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result<(), SaveError> {
-    let mut open = OpenFile { file: None, image: Some(Image::copy_of(save.image())) };
+    let mut open = OpenFile { file: None, image: Some(AlignedImage::copy_of(save.image())) };
     loop {
         let op = save.next_op();
         match op {
             Op::Done => {
                 if save.refused_direct() {
-                    dir.remember_refusal();
+                    dir.disable_direct_io();
                 }
                 return Ok(());
             }
             Op::Failed(error) => return Err(error),
             _ => {}
         }
-        let (pause, verdict) = faults.before(op.step(), save.file());
+        let (pause, fault) = faults.before(op.step(), save.file());
         if let Some(pause) = pause {
             monoio::time::sleep(pause).await;
         }
-        let result = open.perform(&op, verdict).await;
+        let result = open.perform(&op, fault).await;
         faults.log(op.step(), save.file(), &result);
         save.on_result(result.map_err(|e| Errno::from(&e)));
     }
@@ -185,12 +185,12 @@ fn unreadable(path: &Path, error: &io::Error) -> StateError {
 struct OpenFile {
     file: Option<File>,
     /// The bytes to write. It is `None` only while the kernel has the buffer for a write.
-    image: Option<Image>,
+    image: Option<AlignedImage>,
 }
 
 impl OpenFile {
-    async fn perform(&mut self, op: &Op, verdict: Verdict) -> io::Result<usize> {
-        if let Verdict::Fail(errno) = verdict {
+    async fn perform(&mut self, op: &Op, fault: InjectedFault) -> io::Result<usize> {
+        if let InjectedFault::Fail(errno) = fault {
             if matches!(op, Op::Close) {
                 self.file = None;
             }
@@ -205,7 +205,8 @@ impl OpenFile {
                 Ok(0)
             }
             Op::Write { range } => {
-                let limit = if let Verdict::Short(bytes) = verdict { bytes } else { usize::MAX };
+                let limit =
+                    if let InjectedFault::Short(bytes) = fault { bytes } else { usize::MAX };
                 let end = range.end.min(range.start.saturating_add(limit));
                 self.write(range.start..end).await
             }
@@ -237,9 +238,9 @@ impl OpenFile {
     async fn close(&mut self) -> io::Result<()> {
         let Some(file) = self.file.take() else { return Ok(()) };
         // SAFETY: `file` owns the descriptor and outlives this borrow.
-        let twin = unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) }.try_clone_to_owned()?;
+        let duplicate = unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) }.try_clone_to_owned()?;
         // SAFETY: `into_raw_fd` gave the duplicate away; nothing else closes it.
-        let closed = match unsafe { libc::close(twin.into_raw_fd()) } {
+        let closed = match unsafe { libc::close(duplicate.into_raw_fd()) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         };
@@ -259,19 +260,19 @@ async fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// A copy of a state file's bytes, at an address that is aligned for `O_DIRECT`.
-struct Image(AlignedVec<BLOCK>);
+struct AlignedImage(AlignedVec<BLOCK>);
 
-impl Image {
-    fn copy_of(bytes: &[u8]) -> Image {
+impl AlignedImage {
+    fn copy_of(bytes: &[u8]) -> AlignedImage {
         let mut aligned = AlignedVec::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
-        Image(aligned)
+        AlignedImage(aligned)
     }
 }
 
-// SAFETY: the bytes are on the heap, so their address stays while `Image` moves; `Image` hands
+// SAFETY: the bytes are on the heap, so their address stays while `AlignedImage` moves; `AlignedImage` hands
 // out no way to grow or change them, and all `len` bytes are initialized.
-unsafe impl IoBuf for Image {
+unsafe impl IoBuf for AlignedImage {
     fn read_ptr(&self) -> *const u8 {
         self.0.as_ptr()
     }
@@ -556,7 +557,7 @@ mod tests {
     fn an_image_shows_its_bytes_wherever_it_is_moved() {
         for length in [0, 1, BLOCK - 1, BLOCK, 3 * BLOCK + 1] {
             let bytes: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
-            let image = *Box::new(Image::copy_of(&bytes));
+            let image = *Box::new(AlignedImage::copy_of(&bytes));
             let (at, length) = (image.read_ptr(), image.bytes_init());
             // SAFETY: as the runtime reads it; `image` lives on.
             assert_eq!(unsafe { std::slice::from_raw_parts(at, length) }, bytes);

@@ -13,7 +13,7 @@ use crate::iggy_wire::session::Outgoing;
 /// The most frames in one write.
 const MAX_FRAMES: usize = 32;
 /// A batch that holds this many bytes takes no further frame.
-const ENOUGH: usize = 256 * 1024;
+const BATCH_TARGET_BYTES: usize = 256 * 1024;
 
 /// The kernel refuses a write with more parts (`IOV_MAX`).
 const MAX_PARTS: usize = 1024;
@@ -31,9 +31,9 @@ pub struct Frame {
 pub struct WriteBatch {
     frames: VecDeque<Frame>,
     /// The bytes of the first frame that are already written.
-    skip: usize,
+    written_of_first: usize,
     /// The bytes left to write.
-    left: usize,
+    unwritten_bytes: usize,
     iov: Vec<iovec>,
 }
 
@@ -45,9 +45,9 @@ impl WriteBatch {
 
     /// Moves frames from the front of `queue` into the batch until the batch is full.
     pub fn fill_from(&mut self, queue: &mut VecDeque<Frame>) {
-        while self.frames.len() < MAX_FRAMES && self.left < ENOUGH {
+        while self.frames.len() < MAX_FRAMES && self.unwritten_bytes < BATCH_TARGET_BYTES {
             let Some(frame) = queue.pop_front() else { return };
-            self.left += frame.bytes.len();
+            self.unwritten_bytes += frame.bytes.len();
             self.frames.push_back(frame);
         }
     }
@@ -60,11 +60,11 @@ impl WriteBatch {
     /// Points the iovecs at the unwritten bytes. Call it before each write.
     pub fn point(&mut self) {
         self.iov.clear();
-        let mut skip = self.skip;
+        let mut written_of_first = self.written_of_first;
         for frame in &self.frames {
             for part in frame.bytes.parts() {
-                let skipped = skip.min(part.len());
-                skip -= skipped;
+                let skipped = written_of_first.min(part.len());
+                written_of_first -= skipped;
                 let rest = &part[skipped..];
                 if !rest.is_empty() {
                     let base = rest.as_ptr().cast_mut().cast();
@@ -77,14 +77,14 @@ impl WriteBatch {
 
     /// Consumes `written` bytes, drops the completed frames and passes their numbers to `done`.
     pub fn advance(&mut self, written: usize, mut done: impl FnMut(u64)) {
-        self.left = self.left.saturating_sub(written);
-        self.skip += written;
+        self.unwritten_bytes = self.unwritten_bytes.saturating_sub(written);
+        self.written_of_first += written;
         while let Some(frame) = self.frames.front() {
             let len = frame.bytes.len();
-            if self.skip < len {
+            if self.written_of_first < len {
                 return;
             }
-            self.skip -= len;
+            self.written_of_first -= len;
             done(frame.number);
             self.frames.pop_front();
         }

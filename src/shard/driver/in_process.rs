@@ -19,7 +19,9 @@ use crate::config::ClusterPlan;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
-use crate::shard::client::{Body, Client, Memory, Output, SocketId, handshake_header};
+use crate::shard::client::{
+    BodyAction, Client, ClientOutput, SessionCache, SocketId, handshake_header,
+};
 use crate::shard::event::{ConnFailure, Place, Ticket};
 use crate::time::Millis;
 
@@ -37,10 +39,10 @@ pub trait Broker {
 pub type MakeBroker = Arc<dyn Fn(&ClusterPlan) -> Box<dyn Broker> + Send + Sync>;
 
 /// A broker that several connections of one thread share.
-pub(super) type Shared = Rc<RefCell<Box<dyn Broker>>>;
+pub(super) type SharedBroker = Rc<RefCell<Box<dyn Broker>>>;
 
 /// A shard's connection to Iggy, over either transport.
-pub(super) enum Peer {
+pub(super) enum IggyConn {
     /// A server behind a socket.
     Socket(Conn),
     /// A broker in this thread.
@@ -52,7 +54,7 @@ pub(super) enum Peer {
 pub(super) struct InProcessConn {
     cluster: Arc<ClusterPlan>,
     events: Rc<EventQueue>,
-    broker: Shared,
+    broker: SharedBroker,
     client: RefCell<Client>,
     /// The broker's id of each open socket.
     connections: RefCell<BTreeMap<SocketId, u64>>,
@@ -60,20 +62,20 @@ pub(super) struct InProcessConn {
 
 const NOW: Millis = Millis(0);
 
-impl Peer {
+impl IggyConn {
     /// See [`Conn::request`].
     pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
         match self {
-            Peer::Socket(conn) => conn.request(ticket, request, reply_limit, timeout),
-            Peer::InProcess(conn) => conn.request(ticket, request, reply_limit),
+            IggyConn::Socket(conn) => conn.request(ticket, request, reply_limit, timeout),
+            IggyConn::InProcess(conn) => conn.request(ticket, request, reply_limit),
         }
     }
 
     /// See [`Conn::close`].
     pub fn close(&self) {
         match self {
-            Peer::Socket(conn) => conn.close(),
-            Peer::InProcess(conn) => conn.drive(Client::close),
+            IggyConn::Socket(conn) => conn.close(),
+            IggyConn::InProcess(conn) => conn.drive(Client::close),
         }
     }
 }
@@ -81,9 +83,11 @@ impl Peer {
 impl InProcessConn {
     /// Connects and logs in. When this returns, `ConnUp` or `ConnDown` is already in the event
     /// queue.
-    pub fn open(dial: &Dial, memory: Memory, broker: Shared) -> InProcessConn {
-        let (cluster, events) = (dial.cluster.clone(), dial.events.clone());
-        let (client, connections) = (RefCell::new(dial.client(memory)), RefCell::default());
+    pub fn open(dial: &Dial, session_cache: SessionCache, broker: SharedBroker) -> InProcessConn {
+        let cluster = dial.cluster.clone();
+        let events = dial.events.clone();
+        let client = RefCell::new(dial.client(session_cache));
+        let connections = RefCell::default();
         let opened = InProcessConn { cluster, events, broker, client, connections };
         opened.drive(|_, _| ());
         opened
@@ -91,7 +95,7 @@ impl InProcessConn {
 
     fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32) {
         let timeout = self.cluster.request_timeout;
-        self.drive(|client, now| client.request(now, (ticket, request), reply_limit, timeout));
+        self.drive(|client, now| client.request(now, ticket, request, reply_limit, timeout));
     }
 
     /// Calls the client, and performs outputs until it has none.
@@ -100,14 +104,20 @@ impl InProcessConn {
         call(client, NOW);
         while let Some(output) = client.poll_output() {
             let (socket, outcome) = match output {
-                Output::Open { socket, address } => (socket, self.log_in(client, socket, address)),
-                Output::Write { socket, frame, .. } => (socket, self.write(client, socket, frame)),
-                Output::Reset { socket } => (socket, Err(ConnFailure::Closed)),
-                Output::Event(event) => {
+                ClientOutput::Open { socket, address } => {
+                    (socket, self.log_in(client, socket, address))
+                }
+                ClientOutput::Write { socket, frame, .. } => {
+                    (socket, self.write(client, socket, frame))
+                }
+                ClientOutput::Reset { socket } => (socket, Err(ConnFailure::Closed)),
+                ClientOutput::Event(event) => {
                     self.events.push_input(event);
                     continue;
                 }
-                Output::ConnEvent(_) | Output::Stray { .. } | Output::NodeUnreachable(_) => {
+                ClientOutput::ConnEvent(_)
+                | ClientOutput::Stray { .. }
+                | ClientOutput::NodeUnreachable(_) => {
                     continue;
                 }
             };
@@ -120,36 +130,37 @@ impl InProcessConn {
         }
     }
 
-    fn log_in(&self, client: &mut Client, socket: SocketId, address: Arc<str>) -> Outcome {
+    fn log_in(&self, client: &mut Client, socket: SocketId, address: Arc<str>) -> ExchangeResult {
         self.connections.borrow_mut().insert(socket, self.broker.borrow_mut().connect());
         let login = client.handshake(socket, &self.cluster.credentials)?;
         let (header, body) = self.exchange(socket, login)?;
         if !client.handle_handshake(socket, handshake_header(&address, &header)?.0, body)? {
-            return Err(violation("another reply than that to the login"));
+            return Err(protocol_violation("another reply than that to the login"));
         }
         client.handle_opened(NOW, socket, Place { address, peer: "inside".into() });
         Ok(())
     }
 
-    fn write(&self, client: &mut Client, socket: SocketId, frame: Outgoing) -> Outcome {
+    fn write(&self, client: &mut Client, socket: SocketId, frame: Outgoing) -> ExchangeResult {
         let (header, body) = self.exchange(socket, frame)?;
         match client.handle_header(NOW, socket, &header) {
-            Body::Read(_) => client.handle_body(NOW, socket, body),
-            Body::Start { .. } | Body::Discard(_) => {
-                return Err(violation("a reply to another request"));
+            BodyAction::Read(_) => client.handle_body(NOW, socket, body),
+            BodyAction::Start { .. } | BodyAction::Discard(_) => {
+                return Err(protocol_violation("a reply to another request"));
             }
-            Body::None => {}
+            BodyAction::None => {}
         }
         Ok(())
     }
 
     /// Sends one frame and returns the reply.
-    fn exchange(&self, socket: SocketId, frame: Outgoing) -> Outcome<(HeaderBytes, Bytes)> {
+    fn exchange(&self, socket: SocketId, frame: Outgoing) -> ExchangeResult<(HeaderBytes, Bytes)> {
         let connection = *self.connections.borrow().get(&socket).ok_or(ConnFailure::Closed)?;
         let reply = self.broker.borrow_mut().exchange(connection, &frame);
-        let reply = reply.ok_or_else(|| violation("the broker did not answer"))?;
-        let (header, body) = reply.split_first().ok_or_else(|| violation("an empty reply"))?;
-        let header = *header.first_chunk().ok_or_else(|| violation("half a header"))?;
+        let reply = reply.ok_or_else(|| protocol_violation("the broker did not answer"))?;
+        let (header, body) =
+            reply.split_first().ok_or_else(|| protocol_violation("an empty reply"))?;
+        let header = *header.first_chunk().ok_or_else(|| protocol_violation("half a header"))?;
         Ok(match body {
             [whole] => (header, whole.clone()),
             pieces => (header, Bytes::from(pieces.concat())),
@@ -158,9 +169,9 @@ impl InProcessConn {
 }
 
 /// The result of an exchange with the broker. An error closes the socket.
-type Outcome<T = ()> = Result<T, ConnFailure>;
+type ExchangeResult<T = ()> = Result<T, ConnFailure>;
 
-fn violation(why: &str) -> ConnFailure {
+fn protocol_violation(why: &str) -> ConnFailure {
     ConnFailure::Protocol(why.to_owned())
 }
 
@@ -223,7 +234,7 @@ mod tests {
                 Dial { conn: ConnId(3), cluster: Arc::new(plan), node: None, events, resolver };
             let conn = InProcessConn::open(
                 &dial,
-                Memory::default(),
+                SessionCache::default(),
                 Rc::new(RefCell::new(Box::new(broker))),
             );
             let mut seen = || {

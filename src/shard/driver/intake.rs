@@ -12,25 +12,25 @@ use monoio::io::AsyncReadRent;
 use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes};
 
 /// The size of the buffer through which headers and short bodies are read.
-const AHEAD: usize = 4096;
+const HEADER_BUFFER_LEN: usize = 4096;
 /// The read size for discarding an unwanted body.
-const DISCARD: usize = 64 * 1024;
+const DISCARD_READ_LEN: usize = 64 * 1024;
 
 /// The received bytes that are not consumed yet.
 #[derive(Default)]
 pub struct Intake {
     buffer: Vec<u8>,
-    taken: usize,
+    consumed: usize,
 }
 
 impl Intake {
     /// Reads the next header.
     pub async fn header(&mut self, stream: &mut impl AsyncReadRent) -> io::Result<HeaderBytes> {
         loop {
-            let waiting = self.buffer.get(self.taken..).unwrap_or_default();
+            let waiting = self.buffer.get(self.consumed..).unwrap_or_default();
             if let Some(header) = waiting.first_chunk::<HEADER_LEN>() {
                 let header = *header;
-                self.taken += HEADER_LEN;
+                self.consumed += HEADER_LEN;
                 return Ok(header);
             }
             self.read_more(stream).await?;
@@ -55,7 +55,7 @@ impl Intake {
         len: usize,
         mut progress: impl FnMut(usize),
     ) -> io::Result<Vec<u8>> {
-        self.body_in_pieces(stream, body, (len, len), |read, _| progress(read)).await
+        self.body_in_pieces(stream, body, len, len, |read, _| progress(read)).await
     }
 
     /// Like `body_in`, but reads at most `piece` bytes at a time. `progress` also gets the part of
@@ -64,17 +64,19 @@ impl Intake {
         &mut self,
         stream: &mut impl AsyncReadRent,
         mut body: Vec<u8>,
-        (len, piece): (usize, usize),
+        len: usize,
+        piece: usize,
         mut progress: impl FnMut(usize, &[u8]),
     ) -> io::Result<Vec<u8>> {
         body.clear();
         body.reserve(len);
         body.extend_from_slice(self.take(len));
         while body.len() < len {
-            let (start, end) = (body.len(), len.min(body.len().saturating_add(piece)));
+            let start = body.len();
+            let end = len.min(body.len().saturating_add(piece));
             let (read, slice) = stream.read(SliceMut::new(body, start, end)).await;
             body = slice.into_inner();
-            progress(not_the_end(read?)?, &body);
+            progress(fail_on_eof(read?)?, &body);
         }
         Ok(body)
     }
@@ -88,32 +90,32 @@ impl Intake {
     ) -> io::Result<()> {
         let mut left = len;
         while left > 0 {
-            left -= self.body(stream, left.min(DISCARD), &progress).await?.len();
+            left -= self.body(stream, left.min(DISCARD_READ_LEN), &progress).await?.len();
         }
         Ok(())
     }
 
     /// Consumes up to `len` buffered bytes.
     fn take(&mut self, len: usize) -> &[u8] {
-        let start = self.taken.min(self.buffer.len());
+        let start = self.consumed.min(self.buffer.len());
         let end = self.buffer.len().min(start.saturating_add(len));
-        self.taken = end;
+        self.consumed = end;
         &self.buffer[start..end]
     }
 
     async fn read_more(&mut self, stream: &mut impl AsyncReadRent) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         // This moves few bytes, because less than a header is unconsumed.
-        buffer.drain(..self.taken.min(buffer.len()));
-        self.taken = 0;
-        buffer.reserve_exact(AHEAD - buffer.len());
+        buffer.drain(..self.consumed.min(buffer.len()));
+        self.consumed = 0;
+        buffer.reserve_exact(HEADER_BUFFER_LEN - buffer.len());
         let filled = buffer.len();
-        let (read, slice) = stream.read(SliceMut::new(buffer, filled, AHEAD)).await;
+        let (read, slice) = stream.read(SliceMut::new(buffer, filled, HEADER_BUFFER_LEN)).await;
         self.buffer = slice.into_inner();
-        not_the_end(read?).map(drop)
+        fail_on_eof(read?).map(drop)
     }
 }
 
-fn not_the_end(read: usize) -> io::Result<usize> {
+fn fail_on_eof(read: usize) -> io::Result<usize> {
     if read == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(read) }
 }

@@ -25,7 +25,7 @@ use crate::iggy_wire::decode::MOST_NODES;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
-use crate::shard::client::Memory;
+use crate::shard::client::SessionCache;
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{CallError, ConnFailure, Failure, Place};
 
@@ -96,7 +96,7 @@ impl Link {
 pub(crate) struct SharedLink {
     cluster: Arc<ClusterPlan>,
     resolver: Rc<Resolver>,
-    memory: Memory,
+    session_cache: SessionCache,
     /// The node to dial after a lost connection. A link to a specific node never moves to another.
     home: Option<Arc<str>>,
     state: RefCell<LinkState>,
@@ -139,7 +139,7 @@ impl SharedLink {
         Rc::new(SharedLink {
             cluster,
             resolver,
-            memory: Memory::default(),
+            session_cache: SessionCache::default(),
             home: node.clone(),
             state: RefCell::new(LinkState { node, ..LinkState::default() }),
             window: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
@@ -172,7 +172,7 @@ impl SharedLink {
 
     /// Whether a session stays on the server if the process ends without [`SharedLink::close`].
     pub fn needs_logout(&self) -> bool {
-        self.memory.needs_logout()
+        self.session_cache.needs_logout()
     }
 
     /// Sends one call, over a new connection if there is none. Group memberships end with the
@@ -311,7 +311,9 @@ impl SharedLink {
     }
 
     async fn hang_up(&self) {
-        if self.end_session().await != Some(ConnFailure::Closed) && self.memory.sessions() > 0 {
+        if self.end_session().await != Some(ConnFailure::Closed)
+            && self.session_cache.sessions() > 0
+        {
             // A lost connection has left its session, which a new one binds and logs out.
             self.open().end().await;
         }
@@ -329,8 +331,12 @@ impl SharedLink {
 
     fn open(&self) -> Rc<Session> {
         let node = self.state.borrow().node.clone();
-        let session =
-            Session::open(self.cluster.clone(), node, self.resolver.clone(), self.memory.clone());
+        let session = Session::open(
+            self.cluster.clone(),
+            node,
+            self.resolver.clone(),
+            self.session_cache.clone(),
+        );
         session.set_idle_ping(self.idle_ping.get());
         session
     }

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use super::conn::{Shared, Socket};
+use super::conn::{ConnState, SocketHandle};
 use super::connect::{Connector, Opened};
 use super::intake::Intake;
 use super::stream::Stream;
@@ -15,16 +15,18 @@ use crate::shard::event::ConnFailure;
 /// Connects to `address` and logs in. The returned [`Intake`] holds any bytes that arrived after
 /// the reply to the login.
 pub(super) async fn open(
-    shared: &Rc<Shared>,
-    socket: &Socket,
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
     address: &str,
 ) -> Result<Opened<Intake>, ConnFailure> {
-    let (cluster, resolver) = (&*shared.dial.cluster, &*shared.dial.resolver);
+    let cluster = &*shared.dial.cluster;
+    let resolver = &*shared.dial.resolver;
     let lost = |error: std::io::Error| ConnFailure::Lost(format!("{address}: {error}"));
     let log_in = async |stream: &mut Stream, credentials: &Credentials| {
         // A gateway's block can take long to arrive on a slow link. Report its first bytes, so that
         // the client does not time out meanwhile.
-        let (listener, id) = (shared.clone(), socket.id);
+        let listener = shared.clone();
+        let id = socket.id;
         stream.on_arrival(move || listener.drive(|client, now| client.handle_progress(now, id)));
         let frame = shared.drive(|client, _| client.handshake(socket.id, credentials))?;
         write_frame(stream, frame).await.map_err(lost)?;
@@ -38,6 +40,7 @@ pub(super) async fn open(
             }
         }
     };
-    let needs_turn = &|it: &Credentials| shared.drive(|client, _| client.needs_turn(it));
+    let needs_turn =
+        &|credentials: &Credentials| shared.drive(|client, _| client.needs_turn(credentials));
     Connector { task: &socket.task, cluster, resolver, needs_turn }.open(address, log_in).await
 }

@@ -28,7 +28,7 @@ use super::meter::TrafficQueue;
 use super::wake::listen;
 use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
-use crate::shard::client::pacer::End;
+use crate::shard::client::pacer::LoginEnd;
 use crate::shard::mailbox::mailbox;
 
 /// The wait before a request is offered again to a full queue.
@@ -104,11 +104,11 @@ impl Handle {
     }
 }
 
-/// The turn of a login. Dropping it passes the turn on, as [`End::Cancelled`].
-pub(super) struct HeldTurn(Reply<End>);
+/// The turn of a login. Dropping it passes the turn on, as [`LoginEnd::Cancelled`].
+pub(super) struct HeldTurn(Reply<LoginEnd>);
 
 impl HeldTurn {
-    pub fn end(self, end: End) {
+    pub fn end(self, end: LoginEnd) {
         self.0.send(Ok(end));
     }
 }

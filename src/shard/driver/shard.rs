@@ -27,7 +27,7 @@ use super::conn::{Conn, Dial};
 use super::decide::Decider;
 use super::fence::Fence;
 use super::files::{self, FileFaults, StateDir};
-use super::in_process::{self, InProcessConn, MakeBroker, Peer};
+use super::in_process::{self, IggyConn, InProcessConn, MakeBroker};
 use super::pg::conn::{PgConn, PgDial};
 use super::queue::{EventQueue, STEP_INPUTS};
 use super::resolve::{Resolver, ResolverThread};
@@ -37,7 +37,7 @@ use super::wake::{Listener, yield_once};
 use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
-use crate::shard::client::Memory;
+use crate::shard::client::SessionCache;
 use crate::shard::event::{
     ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Wake,
 };
@@ -52,11 +52,11 @@ use crate::time::{Millis, Now};
 
 /// After this many iterations without a sleep, the loop sleeps for a millisecond. monoio fires
 /// timers only when the thread sleeps, so a busy loop would otherwise starve them.
-const BUSY_TURNS: u32 = 64;
+const MAX_TURNS_WITHOUT_SLEEP: u32 = 64;
 /// The time between two status reports.
-const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait before sending again when the control thread's mailbox is full.
-const RETRY_SEND: Duration = Duration::from_millis(10);
+const MAILBOX_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -95,7 +95,8 @@ pub(crate) fn start_thread<D: Decider>(
 ) -> io::Result<JoinHandle<()>> {
     let name = format!("shard-{}", start.shard);
     thread::Builder::new().name(name).spawn(move || {
-        let (shard, post) = (start.shard, start.post.clone());
+        let shard = start.shard;
+        let post = start.post.clone();
         let outcome = match catch_unwind(AssertUnwindSafe(|| run(start, make))) {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(panic) => Err(panic_text(&*panic)),
@@ -107,7 +108,7 @@ pub(crate) fn start_thread<D: Decider>(
                 Ok(()) => return,
                 Err(back) => message = back,
             }
-            thread::sleep(RETRY_SEND);
+            thread::sleep(MAILBOX_RETRY_INTERVAL);
         }
     })
 }
@@ -136,17 +137,17 @@ fn run<D: Decider>(
     runtime.block_on(async move {
         // Construct the shard on its own thread, so that its memory is first touched by the CPU
         // that uses it.
-        let (shard, inbox) = Shard::new(start, cpu, driver, make())?;
+        let (shard, inbox) = EventLoop::new(start, cpu, driver, make())?;
         shard.run(inbox).await;
         Ok(())
     })
 }
 
-struct Shard<D, Out> {
+struct EventLoop<D, Out> {
     number: u16,
     cpu: Option<u16>,
     driver: IoDriver,
-    decide: D,
+    pipeline: D,
     clock: Clock,
     alarm: Alarm,
     clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
@@ -155,18 +156,18 @@ struct Shard<D, Out> {
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
     /// In a benchmark, creates the in-process brokers that replace the clusters.
-    inside: Option<MakeBroker>,
-    brokers: HashMap<Arc<str>, in_process::Shared>,
-    conns: HashMap<ConnId, Peer>,
+    make_broker: Option<MakeBroker>,
+    brokers: HashMap<Arc<str>, in_process::SharedBroker>,
+    conns: HashMap<ConnId, IggyConn>,
     /// For each cluster, what its connections remember across reconnects: the protocol version and
     /// open sessions.
-    memories: HashMap<Arc<str>, Memory>,
+    session_caches: HashMap<Arc<str>, SessionCache>,
     pg_conns: HashMap<PgConnId, PgConn>,
     /// Removed sources whose connections to Postgres are still closing. The control thread is told
     /// when they have closed.
     removed: Vec<Removed>,
     /// The number of saves that are being written.
-    saving: Rc<Cell<u32>>,
+    saves_in_flight: Rc<Cell<u32>>,
     /// The local copy of a group's state could not be written at the latest save. That is logged
     /// once and stops nothing, because etcd has the state.
     is_cache_failing: Rc<Cell<bool>>,
@@ -179,26 +180,29 @@ struct Shard<D, Out> {
     /// Messages for the control thread that are not in its mailbox yet.
     outbox: VecDeque<Out>,
     /// The inputs of the current step.
-    batch: Vec<Input>,
+    step_inputs: Vec<Input>,
     turns: u64,
     busy_turns: u32,
     /// The longest iteration of the loop since the previous status report.
-    longest: Duration,
-    snapshot_at: Millis,
+    longest_turn: Duration,
+    next_report_at: Millis,
     /// When the CPU usage was last measured, and the thread's CPU time at that moment.
-    measured: (Millis, Duration),
+    last_cpu_sample: (Millis, Duration),
 }
 
-impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
+impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
     fn new<In>(
         start: ShardStart<In, Out>,
         cpu: Option<u16>,
         driver: IoDriver,
-        decide: D,
+        pipeline: D,
     ) -> io::Result<(Self, Inbox<In>)> {
-        let (events, has_mail) = (Rc::new(EventQueue::default()), Rc::new(Cell::new(false)));
-        let (inbox, mut listener) = (start.inbox.0, Listener::new(start.inbox.1)?);
-        let (queue, heard) = (events.clone(), has_mail.clone());
+        let events = Rc::new(EventQueue::default());
+        let has_mail = Rc::new(Cell::new(false));
+        let inbox = start.inbox.0;
+        let mut listener = Listener::new(start.inbox.1)?;
+        let queue = events.clone();
+        let heard = has_mail.clone();
         monoio::spawn(async move {
             while listener.heard().await {
                 heard.set(true);
@@ -206,11 +210,11 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             }
         });
         let spills = Spills::start(start.state_dir.path().to_owned(), events.clone());
-        let shard = Shard {
+        let shard = EventLoop {
             number: start.shard,
             cpu,
             driver,
-            decide,
+            pipeline,
             clock: Clock::start(),
             alarm: Alarm::start(events.clone())?,
             clusters: start.clusters,
@@ -218,13 +222,13 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             faults: start.faults,
             resolver: Resolver::new(start.resolver)?,
             events,
-            inside: start.inside,
+            make_broker: start.inside,
             brokers: HashMap::new(),
             conns: HashMap::new(),
-            memories: HashMap::new(),
+            session_caches: HashMap::new(),
             pg_conns: HashMap::new(),
             removed: Vec::new(),
-            saving: Rc::default(),
+            saves_in_flight: Rc::default(),
             is_cache_failing: Rc::default(),
             spills,
             workers: HashMap::new(),
@@ -232,12 +236,12 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             has_mail,
             sender: start.post,
             outbox: VecDeque::new(),
-            batch: Vec::new(),
+            step_inputs: Vec::new(),
             turns: 0,
             busy_turns: 0,
-            longest: Duration::ZERO,
-            snapshot_at: Millis(0),
-            measured: Default::default(),
+            longest_turn: Duration::ZERO,
+            next_report_at: Millis(0),
+            last_cpu_sample: Default::default(),
         };
         Ok((shard, inbox))
     }
@@ -245,12 +249,12 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     async fn run(mut self, inbox: Inbox<impl Into<ShardCommand>>) {
         loop {
             let began = Instant::now();
-            if self.has_mail.take() && self.read_mail(&inbox).is_break() {
+            if self.has_mail.take() && self.read_mailbox(&inbox).is_break() {
                 break;
             }
             let wake = self.turn();
             self.turns += 1;
-            self.longest = self.longest.max(began.elapsed());
+            self.longest_turn = self.longest_turn.max(began.elapsed());
             self.sleep(wake).await;
         }
         // With the mailbox closed, a worker's next send fails at once, so that the worker does not
@@ -261,7 +265,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
 
     /// Moves the commands in the mailbox to the input queue. Commands for the driver itself, such
     /// as a renewed lease, take effect at once. Returns `Break` if the shard is to stop.
-    fn read_mail(&mut self, inbox: &Inbox<impl Into<ShardCommand>>) -> ControlFlow<()> {
+    fn read_mailbox(&mut self, inbox: &Inbox<impl Into<ShardCommand>>) -> ControlFlow<()> {
         inbox.clear_bell();
         for _ in 0..STEP_INPUTS {
             let Some(command) = inbox.take() else { return ControlFlow::Continue(()) };
@@ -272,7 +276,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                     self.events.push_input(Input::AddRouted(spec));
                 }
                 ShardCommand::Cluster(key, plan) => {
-                    self.memories.remove(&key);
+                    self.session_caches.remove(&key);
                     self.clusters.remove(&key);
                     self.clusters.extend(plan.map(|plan| (key, plan)));
                 }
@@ -298,22 +302,23 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// again.
     fn turn(&mut self) -> Wake {
         let now = self.clock.now();
-        self.batch.extend(self.fence.poll(now.mono).map(Input::Fence));
+        self.step_inputs.extend(self.fence.poll(now.mono).map(Input::Fence));
         // Report the status of feeds that are about to be removed. The control thread learns from
         // the report which of them have stopped, and saves that.
         if self.take_inputs() {
-            self.publish(now);
+            self.send_status_report(now);
         }
         let mut outputs = Vec::new();
-        let wake = self.decide.advance(now, self.batch.drain(..), &mut outputs);
+        let wake = self.pipeline.advance(now, self.step_inputs.drain(..), &mut outputs);
         outputs.into_iter().for_each(|output| self.perform(output));
-        let is_closed =
-            |it: &mut Removed| self.pg_conns.keys().all(|id| !it.feeds.contains(&id.feed()));
+        let is_closed = |removed: &mut Removed| {
+            self.pg_conns.keys().all(|id| !removed.feeds.contains(&id.feed()))
+        };
         let closed = self.removed.extract_if(.., is_closed);
         self.outbox.extend(closed.map(ShardMessage::Removed).map(Out::from));
         self.flush_outbox();
-        if now.mono >= self.snapshot_at {
-            self.publish(now);
+        if now.mono >= self.next_report_at {
+            self.send_status_report(now);
         }
         wake
     }
@@ -321,9 +326,9 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// Takes the inputs for one step from the queue, and forgets the connections whose end they
     /// report. Returns true if an input removes a feed or a source.
     fn take_inputs(&mut self) -> bool {
-        self.events.take_inputs(&mut self.batch);
+        self.events.take_inputs(&mut self.step_inputs);
         let mut removes = false;
-        for input in &self.batch {
+        for input in &self.step_inputs {
             match input {
                 Input::ConnDown { conn, .. } => drop(self.conns.remove(conn)),
                 Input::Pg { conn, event: PgEvent::Down(_) } => {
@@ -373,7 +378,8 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                 self.save(source, generation, image);
             }
             Output::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
-                let (events, resolver) = (self.events.clone(), self.resolver.clone());
+                let events = self.events.clone();
+                let resolver = self.resolver.clone();
                 let dial = PgDial { conn, plan, replication, events, resolver };
                 let previous = self.pg_conns.insert(conn, PgConn::open(dial));
                 assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
@@ -392,14 +398,15 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
     /// has no long polls, pings or partial reads.
     fn with_socket(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
-        if let Some(Peer::Socket(conn)) = self.conns.get(&conn) {
+        if let Some(IggyConn::Socket(conn)) = self.conns.get(&conn) {
             act(conn);
         }
     }
 
     fn connect(&mut self, conn: ConnId, cluster: &Arc<str>, node: Option<Arc<str>>) {
         let Some(plan) = self.clusters.get(cluster) else {
-            let (address, why) = (cluster.to_string(), "no such cluster in the plan".to_owned());
+            let address = cluster.to_string();
+            let why = "no such cluster in the plan".to_owned();
             self.events
                 .push_input(Input::ConnDown { conn, cause: ConnFailure::Dial { address, why } });
             return;
@@ -411,13 +418,15 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             events: self.events.clone(),
             resolver: self.resolver.clone(),
         };
-        let memory = self.memories.entry(cluster.clone()).or_default().clone();
-        let peer = match &self.inside {
-            None => Peer::Socket(Conn::reopen(dial, memory)),
+        let session_cache = self.session_caches.entry(cluster.clone()).or_default().clone();
+        let peer = match &self.make_broker {
+            None => IggyConn::Socket(Conn::reopen(dial, session_cache)),
             Some(make) => {
                 let broker = self.brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
-                Peer::InProcess(InProcessConn::open(&dial, memory, broker.clone()).into())
+                IggyConn::InProcess(
+                    InProcessConn::open(&dial, session_cache, broker.clone()).into(),
+                )
             }
         };
         let previous = self.conns.insert(conn, peer);
@@ -427,9 +436,11 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// Writes a state file in a task of its own, which queues [`Input::Persisted`] when it ends.
     fn save(&mut self, source: SourceKey, generation: u64, image: Vec<u8>) {
         let save = self.state_dir.begin(&source, self.number, image);
-        let (dir, faults) = (self.state_dir.clone(), self.faults.clone());
-        let (events, saving) = (self.events.clone(), self.saving.clone());
-        saving.set(saving.get() + 1);
+        let dir = self.state_dir.clone();
+        let faults = self.faults.clone();
+        let events = self.events.clone();
+        let saves_in_flight = self.saves_in_flight.clone();
+        saves_in_flight.set(saves_in_flight.get() + 1);
         let cache = self.fence.is_shared(&source).then(|| self.is_cache_failing.clone());
         monoio::spawn(async move {
             let mut result = files::save(&dir, save, &faults).await;
@@ -442,7 +453,7 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
                     );
                 }
             }
-            saving.set(saving.get() - 1);
+            saves_in_flight.set(saves_in_flight.get() - 1);
             events.push_input(Input::Persisted { source, generation, result });
         });
     }
@@ -457,13 +468,13 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     }
 
     /// Sends a status report to the control thread.
-    fn publish(&mut self, now: Now) {
-        self.snapshot_at = now.mono + SNAPSHOT_INTERVAL;
+    fn send_status_report(&mut self, now: Now) {
+        self.next_report_at = now.mono + REPORT_INTERVAL;
         let snapshot = ShardSnapshot {
             shard: self.number,
             taken_at: now.wall.0,
             loop_turns: self.turns,
-            loop_max_us: u64::try_from(self.longest.as_micros()).unwrap_or(u64::MAX),
+            loop_max_us: u64::try_from(self.longest_turn.as_micros()).unwrap_or(u64::MAX),
             io_driver: self.driver.as_str(),
             cpu: self.cpu,
             buffered: 0,
@@ -473,21 +484,21 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
             feeds: Vec::new(),
             captures: Vec::new(),
         };
-        self.longest = Duration::ZERO;
+        self.longest_turn = Duration::ZERO;
         let mut status = Box::new(ShardStatus::new(snapshot));
-        status.usage = self.measure(now.mono);
-        self.decide.report(now, &mut status);
+        status.usage = self.measure_usage(now.mono);
+        self.pipeline.report(now, &mut status);
         let _ = self.sender.send((self.number, ShardMessage::Status(status).into()));
     }
 
-    fn measure(&mut self, now: Millis) -> Usage {
-        let (since, used) = std::mem::replace(&mut self.measured, (now, thread_cpu_time()));
-        let used = self.measured.1.saturating_sub(used);
-        let counters = |(id, peer): (&ConnId, &Peer)| match peer {
-            Peer::Socket(conn) => Some((*id, conn.take_counters())),
-            Peer::InProcess(_) => None,
+    fn measure_usage(&mut self, now: Millis) -> Usage {
+        let (since, used) = std::mem::replace(&mut self.last_cpu_sample, (now, thread_cpu_time()));
+        let used = self.last_cpu_sample.1.saturating_sub(used);
+        let counters = |(id, peer): (&ConnId, &IggyConn)| match peer {
+            IggyConn::Socket(conn) => Some((*id, conn.take_counters())),
+            IggyConn::InProcess(_) => None,
         };
-        let cpu = used.div_duration_f64(now.since(since).max(SNAPSHOT_INTERVAL));
+        let cpu = used.div_duration_f64(now.since(since).max(REPORT_INTERVAL));
         Usage { cpu, tcp: self.conns.iter().filter_map(counters).collect() }
     }
 
@@ -498,14 +509,14 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// Sleeps until an input arrives or a deadline is due. If work is due now, it only yields to
     /// other tasks, and periodically to the timers.
     async fn sleep(&mut self, wake: Wake) {
-        let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.snapshot_at);
+        let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.next_report_at);
         at = at.min(self.fence.poll_timeout());
         if !self.outbox.is_empty() {
-            at = at.min(self.clock.now().mono + RETRY_SEND);
+            at = at.min(self.clock.now().mono + MAILBOX_RETRY_INTERVAL);
         }
         if self.has_work() || self.clock.until(at).is_zero() {
             self.busy_turns += 1;
-            if self.busy_turns < BUSY_TURNS {
+            if self.busy_turns < MAX_TURNS_WITHOUT_SLEEP {
                 return yield_once().await;
             }
             self.busy_turns = 0;
@@ -526,20 +537,21 @@ impl<D: Decider, Out: From<ShardMessage>> Shard<D, Out> {
     /// Sends a last status report, closes every connection, and waits a limited time for the
     /// connections and saves to end.
     async fn end(mut self) {
-        self.publish(self.clock.now());
+        self.send_status_report(self.clock.now());
         // A session of server 0.10 outlives a lost connection. Dial once for each such session, so
         // that closing the new connection logs it out.
-        let left = self.memories.iter().flat_map(|(key, it)| vec![key.clone(); it.sessions()]);
+        let left =
+            self.session_caches.iter().flat_map(|(key, cache)| vec![key.clone(); cache.sessions()]);
         for (cluster, conn) in left.collect::<Vec<_>>().iter().zip((0..=u32::MAX).rev()) {
             self.connect(ConnId(conn), cluster, None);
         }
-        self.conns.values().for_each(Peer::close);
+        self.conns.values().for_each(IggyConn::close);
         self.pg_conns.values().for_each(PgConn::close);
         let deadline = Instant::now() + STOP_GRACE;
         let is_open = |shard: &Self| !shard.conns.is_empty() || !shard.pg_conns.is_empty();
-        while Instant::now() < deadline && (is_open(&self) || self.saving.get() > 0) {
+        while Instant::now() < deadline && (is_open(&self) || self.saves_in_flight.get() > 0) {
             self.take_inputs();
-            self.batch.clear();
+            self.step_inputs.clear();
             monoio::time::sleep(Duration::from_millis(1)).await;
         }
     }

@@ -28,10 +28,10 @@ use crate::statefile::store::MODE;
 /// The queue of the spill task.
 #[derive(Clone)]
 pub struct Spills {
-    inner: Rc<Inner>,
+    inner: Rc<SpillQueue>,
 }
 
-struct Inner {
+struct SpillQueue {
     dir: PathBuf,
     queue: RefCell<VecDeque<(FeedId, Spill)>>,
     changed: Notify,
@@ -42,7 +42,7 @@ impl Spills {
     /// Starts the task in the current runtime.
     pub fn start(dir: PathBuf, events: Rc<EventQueue>) -> Spills {
         let queue = RefCell::default();
-        let inner = Rc::new(Inner { dir, queue, changed: Notify::default(), events });
+        let inner = Rc::new(SpillQueue { dir, queue, changed: Notify::default(), events });
         monoio::spawn(run(inner.clone()));
         Spills { inner }
     }
@@ -65,7 +65,7 @@ pub fn remove_all(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-async fn run(inner: Rc<Inner>) {
+async fn run(inner: Rc<SpillQueue>) {
     loop {
         let next = inner.queue.borrow_mut().pop_front();
         let Some((feed, op)) = next else {

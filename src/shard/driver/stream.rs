@@ -27,9 +27,9 @@ pub(crate) struct Stream<S = TcpStream> {
 }
 
 /// The reading direction of a [`Stream`].
-pub(super) type Reading<'a> = Stream<&'a mut TcpOwnedReadHalf>;
+pub(super) type StreamReader<'a> = Stream<&'a mut TcpOwnedReadHalf>;
 /// The writing direction of a [`Stream`].
-pub(super) type Writing<'a> = Stream<&'a mut TcpOwnedWriteHalf>;
+pub(super) type StreamWriter<'a> = Stream<&'a mut TcpOwnedWriteHalf>;
 
 /// Unpacks the blocks of replies that a gateway sends.
 struct Unpacked {
@@ -76,8 +76,8 @@ impl Stream {
     pub(super) async fn run<E: Clone>(
         self,
         task: &ConnTask<E>,
-        reader: impl AsyncFnOnce(&mut Reading<'_>),
-        writer: impl AsyncFnOnce(&mut Writing<'_>),
+        reader: impl AsyncFnOnce(&mut StreamReader<'_>),
+        writer: impl AsyncFnOnce(&mut StreamWriter<'_>),
         watchdog: impl Future<Output = ()>,
     ) {
         let Stream { transport, replies, requests } = self;

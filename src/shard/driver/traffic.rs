@@ -12,7 +12,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
 
-use super::conn::{Shared, Socket};
+use super::conn::{ConnState, SocketHandle};
 use super::duplex;
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
@@ -20,11 +20,16 @@ use super::stream::Stream;
 use crate::iggy_wire::Verify;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
-use crate::shard::client::Body;
+use crate::shard::client::BodyAction;
 use crate::shard::event::ConnFailure;
 
 /// Reads and writes until the socket fails or is reset, and then closes it.
-pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, intake: Intake) {
+pub(super) async fn run(
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
+    stream: Stream,
+    intake: Intake,
+) {
     stream
         .run(
             &socket.task,
@@ -36,8 +41,8 @@ pub(super) async fn run(shared: &Rc<Shared>, socket: &Socket, stream: Stream, in
 }
 
 async fn read_all(
-    shared: &Rc<Shared>,
-    socket: &Socket,
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
     stream: &mut impl AsyncReadRent,
     mut intake: Intake,
 ) {
@@ -50,23 +55,24 @@ async fn read_all(
 }
 
 async fn read_one(
-    shared: &Rc<Shared>,
-    socket: &Socket,
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
     stream: &mut impl AsyncReadRent,
     intake: &mut Intake,
 ) -> io::Result<()> {
-    let (id, header) = (socket.id, intake.header(stream).await?);
+    let id = socket.id;
+    let header = intake.header(stream).await?;
     let progress = |_| shared.drive(|client, now| client.handle_progress(now, id));
     shared.report_round_trip(socket);
     let body = shared.drive(|client, now| client.handle_header(now, id, &header));
     let body_len = match body {
-        Body::Read(len) | Body::Discard(len) => len,
-        Body::Start { read, discard } => read + discard,
-        Body::None => 0,
+        BodyAction::Read(len) | BodyAction::Discard(len) => len,
+        BodyAction::Start { read, discard } => read + discard,
+        BodyAction::None => 0,
     };
     shared.count_frame(socket, header.len() + body_len);
     match body {
-        Body::Read(len)
+        BodyAction::Read(len)
             if len > PIECE
                 && shared.scans_polls.get()
                 && let Some(at) = shared.drive(|client, _| client.records_at(id)) =>
@@ -75,17 +81,17 @@ async fn read_one(
             let scanned = scanned.map(Box::new);
             shared.drive(|client, now| client.handle_scanned_body(now, id, body, scanned));
         }
-        Body::Read(len) => {
+        BodyAction::Read(len) => {
             let body = intake.body(stream, len, progress).await?;
             shared.drive(|client, now| client.handle_body(now, id, body.into()));
         }
-        Body::Start { read, discard } => {
+        BodyAction::Start { read, discard } => {
             let body = intake.body(stream, read, progress).await?;
             shared.drive(|client, now| client.handle_body(now, id, body.into()));
             intake.discard(stream, discard, progress).await?;
         }
-        Body::Discard(len) => intake.discard(stream, len, progress).await?,
-        Body::None => {}
+        BodyAction::Discard(len) => intake.discard(stream, len, progress).await?,
+        BodyAction::None => {}
     }
     Ok(())
 }
@@ -104,14 +110,19 @@ async fn read_scanned(
         progress(read);
         scan.take_if(|scan| scan.advance(body.get(records.start..).unwrap_or_default()).is_err());
     };
-    let (buffer, sizes) = (Vec::with_capacity(records.end), (records.end, PIECE));
-    let body = Bytes::from(intake.body_in_pieces(stream, buffer, sizes, advance).await?);
+    let buffer = Vec::with_capacity(records.end);
+    let body =
+        Bytes::from(intake.body_in_pieces(stream, buffer, records.end, PIECE, advance).await?);
     let scanned = scan.map(|scan| Scanned { records: body.slice(records), scan });
     Ok((body, scanned))
 }
 
-async fn write_all(shared: &Rc<Shared>, socket: &Socket, stream: &mut impl AsyncWriteRent) {
-    let Socket { id, task, unsent, .. } = socket;
+async fn write_all(
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
+    stream: &mut impl AsyncWriteRent,
+) {
+    let SocketHandle { id, task, unsent, .. } = socket;
     let mut batch = WriteBatch::default();
     while !task.is_ending() {
         batch.fill_from(&mut unsent.borrow_mut());

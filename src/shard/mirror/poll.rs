@@ -17,7 +17,7 @@ use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::budget::LARGE_SLOT;
-use crate::shard::pipeline::buffer_wait::BufferWait;
+use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::Purpose;
@@ -238,7 +238,7 @@ impl Poller {
             && !is_outage
             // A large message without room must keep its place in the fair queue.
             && poll.reserve <= room.max(FEED_SHARE)
-            && self.wait.queue_up(ctx, (parts.id, &parts.plan.key), conns, backlog, (size, most))
+            && self.wait.queue_up(ctx, WantedPoll { feed: parts.id, source: &parts.plan.key, conns, backlog_bytes: backlog, target_bytes: size, available_bytes: most })
         {
             return;
         } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {

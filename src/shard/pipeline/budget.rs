@@ -5,9 +5,10 @@
 //! acked the reply's last message. The memory has four parts:
 //!
 //! ```text
-//! polls  ≤ limit − SHARD_RESERVE   shares, and a pool for feeds whose destination moves
-//! reserve ≤ SHARD_RESERVE          questions, see [`super::reserve`]
-//! slot   ≤ LARGE_SLOT, outside     one message at a time, of one feed of the whole daemon
+//! shares    FEED_SHARE for each feed, so that every feed can always read
+//! pool      the rest of the limit, for any feed whose destination accepts sends
+//! reserve   SHARD_RESERVE for the replies to lookups; see the module `reserve`
+//! oversize  beyond the limit: one large message, for the feed with the daemon's oversize permit
 //! ```
 //!
 //! A feed must keep the bytes of a request in flight until that request has ended, because the
@@ -17,7 +18,7 @@
 use std::collections::VecDeque;
 
 use super::buffer_wait::BufferWaitQueue;
-use super::fair_queue::{Claim, FairQueue};
+use super::fair_queue::{FairQueue, MemoryClaim};
 use super::reserve::Reserve;
 pub use crate::compat::paths::shard_pipeline_budget::*;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
@@ -34,12 +35,12 @@ pub struct Budget {
     /// The size of the common pool, which is what remains after every feed's guaranteed share.
     pool: u64,
     /// The bytes that feeds hold beyond their shares, and so have taken from the pool.
-    pooled: u64,
+    taken_from_pool: u64,
     /// The bytes that all feeds hold for polls, from their shares and from the pool.
-    polled: u64,
+    poll_bytes: u64,
     /// The bytes that are counted for an oversize permit: zero or [`LARGE_SLOT`].
-    slots: u64,
-    freed: bool,
+    oversize_bytes: u64,
+    has_freed: bool,
     /// The memory for the replies to lookups, which polls can never take.
     pub reserve: Reserve,
     /// The feeds that could make a small poll, but wait until they can make a large one.
@@ -54,39 +55,38 @@ pub struct Reservation {
     /// The bytes for the reply to the poll in flight.
     reserved: u64,
     /// For each buffered reply, the offset after its last message and its size in bytes.
-    chunks: VecDeque<(u64, u64)>,
-    chunk_bytes: u64,
+    buffered_replies: VecDeque<(u64, u64)>,
+    buffered_bytes: u64,
     /// The bytes for polls that read ahead, whether they are in flight or have arrived.
     ahead: u64,
     /// While the feed holds the oversize permit: the most of its bytes that the permit covers.
-    slot: Option<u64>,
-    counted: Counted,
+    oversize: Option<u64>,
+    booked: BookedBytes,
 }
 
 /// What one feed's reservation contributed to the totals of the [`Budget`] at its last update.
 #[derive(Clone, Copy, Debug, Default)]
-struct Counted {
-    polled: u64,
-    pooled: u64,
-    slot: u64,
+struct BookedBytes {
+    poll_bytes: u64,
+    taken_from_pool: u64,
+    oversize: u64,
 }
 
 impl Budget {
     /// Creates a budget of `limit` bytes. That is this shard's part of `max_buffered_bytes`, and
     /// includes the reserve.
     pub fn new(limit: u64) -> Budget {
-        let (reserve, wait_queue, fair_queue) = Default::default();
         Budget {
             limit,
             feeds: 0,
             pool: budget::common_pool(limit, 0),
-            pooled: 0,
-            polled: 0,
-            slots: 0,
-            freed: false,
-            reserve,
-            wait_queue,
-            fair_queue,
+            taken_from_pool: 0,
+            poll_bytes: 0,
+            oversize_bytes: 0,
+            has_freed: false,
+            reserve: Reserve::default(),
+            wait_queue: BufferWaitQueue::default(),
+            fair_queue: FairQueue::default(),
         }
     }
 
@@ -100,13 +100,13 @@ impl Budget {
     pub(super) fn remove_feed(&mut self) {
         self.feeds -= 1;
         self.pool = budget::common_pool(self.limit, self.feeds);
-        self.freed = true;
+        self.has_freed = true;
     }
 
     /// The bytes that are reserved, buffered or lent. An oversize permit can take this above the
     /// limit.
     pub fn held(&self) -> u64 {
-        self.polled + self.slots + self.reserve.lent()
+        self.poll_bytes + self.oversize_bytes + self.reserve.lent()
     }
 
     /// The size of the budget, in bytes.
@@ -117,28 +117,28 @@ impl Budget {
     /// Whether memory has been released since the previous call, so that waiting feeds should
     /// retry.
     pub fn take_freed(&mut self) -> bool {
-        std::mem::take(&mut self.freed)
+        std::mem::take(&mut self.has_freed)
     }
 
     /// The bytes that a feed could reserve now.
     ///
-    /// `moving` means that the feed's destination has acked recently, or has no send outstanding. A
+    /// `is_destination_moving` means that the feed's destination has acked recently, or has no send outstanding. A
     /// feed whose destination is stuck gets only its own share, so that it cannot exhaust the
     /// common pool.
-    pub fn available(&self, reservation: &Reservation, moving: bool) -> u64 {
-        let share = FEED_SHARE.saturating_sub(reservation.drawn());
+    pub fn available(&self, reservation: &Reservation, is_destination_moving: bool) -> u64 {
+        let share = FEED_SHARE.saturating_sub(reservation.bytes_within_limit());
         let ahead = self.fair_queue.ahead();
-        let left = self.pool.saturating_sub(self.pooled + ahead.pool);
-        let bytes = if moving { share + left } else { share };
+        let left = self.pool.saturating_sub(self.taken_from_pool + ahead.pool);
+        let bytes = if is_destination_moving { share + left } else { share };
         // The shares may add up to more than the limit, if a feed was added while the pool was in
         // use or if there are very many feeds. Then a feed has to wait even for its share.
-        bytes.min(self.poll_limit().saturating_sub(self.polled + ahead.share))
+        bytes.min(self.poll_limit().saturating_sub(self.poll_bytes + ahead.share))
     }
 
     /// Queues the feed whose turn it is for `bytes` that it could not reserve.
     pub(crate) fn wait_for(&mut self, reservation: &Reservation, bytes: u64) {
-        let share = bytes.min(FEED_SHARE.saturating_sub(reservation.drawn()));
-        self.fair_queue.wait(Claim { share, pool: bytes - share });
+        let share = bytes.min(FEED_SHARE.saturating_sub(reservation.bytes_within_limit()));
+        self.fair_queue.wait(MemoryClaim { share, pool: bytes - share });
     }
 
     /// Whether any feed waits for memory.
@@ -157,14 +157,19 @@ impl Budget {
     }
 
     /// Reserves `bytes` for a poll, and returns false if they are not available. See
-    /// [`Budget::available`] for `moving`.
-    pub fn reserve(&mut self, reservation: &mut Reservation, bytes: u64, moving: bool) -> bool {
-        if bytes > self.available(reservation, moving) {
+    /// [`Budget::available`] for `is_destination_moving`.
+    pub fn reserve(
+        &mut self,
+        reservation: &mut Reservation,
+        bytes: u64,
+        is_destination_moving: bool,
+    ) -> bool {
+        if bytes > self.available(reservation, is_destination_moving) {
             return false;
         }
         reservation.reserved += bytes;
         self.fair_queue.served();
-        self.settle(reservation);
+        self.update_totals(reservation);
         true
     }
 
@@ -173,10 +178,10 @@ impl Budget {
     pub fn arrived(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
         reservation.reserved = 0;
         if bytes > 0 {
-            reservation.chunks.push_back((until, bytes));
-            reservation.chunk_bytes += bytes;
+            reservation.buffered_replies.push_back((until, bytes));
+            reservation.buffered_bytes += bytes;
         }
-        self.settle(reservation);
+        self.update_totals(reservation);
     }
 
     /// Whether a feed may reserve `bytes` to read ahead. Reading ahead is optional, so it yields to
@@ -188,30 +193,30 @@ impl Budget {
     /// Reserves `bytes` to read ahead. The caller must have checked [`Budget::has_room_ahead`].
     pub(crate) fn reserve_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
         reservation.ahead += bytes;
-        self.settle(reservation);
+        self.update_totals(reservation);
     }
 
     pub(crate) fn release_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
         reservation.ahead -= bytes;
-        self.settle(reservation);
+        self.update_totals(reservation);
     }
 
     /// A reply that was read ahead has become the feed's next reply. Its `bytes` stay reserved
     /// until everything below the upstream offset `until` is acked.
     pub(crate) fn joined(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
-        reservation.chunks.push_back((until, bytes));
-        reservation.chunk_bytes += bytes;
+        reservation.buffered_replies.push_back((until, bytes));
+        reservation.buffered_bytes += bytes;
         self.release_ahead(reservation, bytes);
     }
 
     /// Releases the replies whose messages all lie below `position`, up to which the destination
     /// has acked.
     pub fn acked(&mut self, reservation: &mut Reservation, position: u64) {
-        while reservation.chunks.front().is_some_and(|(until, _)| *until <= position) {
-            let (_, bytes) = reservation.chunks.pop_front().unwrap_or_default();
-            reservation.chunk_bytes -= bytes;
+        while reservation.buffered_replies.front().is_some_and(|(until, _)| *until <= position) {
+            let (_, bytes) = reservation.buffered_replies.pop_front().unwrap_or_default();
+            reservation.buffered_bytes -= bytes;
         }
-        self.settle(reservation);
+        self.update_totals(reservation);
     }
 
     /// Sets the reservation of a routed feed to what the feed really holds.
@@ -221,32 +226,35 @@ impl Budget {
     /// was reserved for it. The feed is then charged at most the whole pool, and the other feeds
     /// have only their shares until the row is sent.
     pub fn keep(&mut self, reservation: &mut Reservation, asked: u64, bytes: u64, large: u64) {
-        let large = if reservation.slot.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
-        reservation.slot = reservation.slot.map(|_| large);
-        reservation.chunks.clear();
+        let large =
+            if reservation.oversize.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
+        reservation.oversize = reservation.oversize.map(|_| large);
+        reservation.buffered_replies.clear();
         reservation.reserved = asked.min(reservation.reserved);
-        let others = self.polled.saturating_sub(reservation.counted.polled);
-        let drawn_by_others = self.pooled.saturating_sub(reservation.counted.pooled);
+        let others = self.poll_bytes.saturating_sub(reservation.booked.poll_bytes);
+        let drawn_by_others =
+            self.taken_from_pool.saturating_sub(reservation.booked.taken_from_pool);
         let room = self.ceiling().saturating_sub(drawn_by_others).max(FEED_SHARE);
         let room = room.min(self.poll_limit().saturating_sub(others));
         let room = room.saturating_sub(reservation.reserved);
-        reservation.chunk_bytes = large + (bytes - large).min(room);
-        self.settle(reservation);
+        reservation.buffered_bytes = large + (bytes - large).min(room);
+        self.update_totals(reservation);
     }
 
     /// Releases all bytes of a feed that has dropped its buffers.
     pub fn release(&mut self, reservation: &mut Reservation) {
-        (reservation.reserved, reservation.ahead) = (0, 0);
-        reservation.chunks.clear();
-        reservation.chunk_bytes = 0;
-        self.settle(reservation);
+        reservation.reserved = 0;
+        reservation.ahead = 0;
+        reservation.buffered_replies.clear();
+        reservation.buffered_bytes = 0;
+        self.update_totals(reservation);
     }
 
     /// Records that a feed holds the oversize permit, or with `None` that it has returned it.
     /// `part` is the most of the feed's bytes that the permit covers, and `u64::MAX` covers all.
     pub fn hold_slot(&mut self, reservation: &mut Reservation, part: Option<u64>) {
-        reservation.slot = part;
-        self.settle(reservation);
+        reservation.oversize = part;
+        self.update_totals(reservation);
     }
 
     fn poll_limit(&self) -> u64 {
@@ -254,25 +262,31 @@ impl Budget {
     }
 
     /// Updates the shard's totals after a change of one feed's reservation, and checks the limits.
-    fn settle(&mut self, reservation: &mut Reservation) {
-        let known = reservation.counted;
-        let now = reservation.count();
+    fn update_totals(&mut self, reservation: &mut Reservation) {
+        let before = reservation.booked;
+        let now = reservation.to_booked();
         assert!(
-            known.polled <= self.polled && known.pooled <= self.pooled && known.slot <= self.slots,
-            "the reservation {known:?} of a feed is not in {self:?}"
+            before.poll_bytes <= self.poll_bytes
+                && before.taken_from_pool <= self.taken_from_pool
+                && before.oversize <= self.oversize_bytes,
+            "the reservation {before:?} of a feed is not in {self:?}"
         );
-        self.polled = self.polled - known.polled + now.polled;
-        self.pooled = self.pooled - known.pooled + now.pooled;
-        self.slots = self.slots - known.slot + now.slot;
-        self.freed |= now.polled < known.polled;
-        reservation.counted = now;
+        self.poll_bytes = self.poll_bytes - before.poll_bytes + now.poll_bytes;
+        self.taken_from_pool = self.taken_from_pool - before.taken_from_pool + now.taken_from_pool;
+        self.oversize_bytes = self.oversize_bytes - before.oversize + now.oversize;
+        self.has_freed |= now.poll_bytes < before.poll_bytes;
+        reservation.booked = now;
         assert!(
-            self.polled <= self.poll_limit(),
+            self.poll_bytes <= self.poll_limit(),
             "polls hold {} of {} bytes",
-            self.polled,
+            self.poll_bytes,
             self.poll_limit()
         );
-        assert!(self.slots <= LARGE_SLOT, "the slot holds {} bytes", self.slots);
+        assert!(
+            self.oversize_bytes <= LARGE_SLOT,
+            "the oversize permit covers {} bytes",
+            self.oversize_bytes
+        );
     }
 }
 
@@ -284,24 +298,24 @@ impl Reservation {
 
     /// All bytes that the feed has reserved or buffered.
     pub fn total(&self) -> u64 {
-        self.reserved + self.chunk_bytes + self.ahead
+        self.reserved + self.buffered_bytes + self.ahead
     }
 
     /// The number of buffered replies that still have unacked messages.
     pub fn replies(&self) -> usize {
-        self.chunks.len()
+        self.buffered_replies.len()
     }
 
-    fn count(&self) -> Counted {
-        let polled = self.drawn();
-        let slot = if self.slot.is_some() { LARGE_SLOT } else { 0 };
-        Counted { polled, pooled: polled.saturating_sub(FEED_SHARE), slot }
+    fn to_booked(&self) -> BookedBytes {
+        let poll_bytes = self.bytes_within_limit();
+        let oversize = if self.oversize.is_some() { LARGE_SLOT } else { 0 };
+        BookedBytes { poll_bytes, taken_from_pool: poll_bytes.saturating_sub(FEED_SHARE), oversize }
     }
 
     /// The feed's bytes that count against the shard's limit, because no oversize permit covers
     /// them.
-    fn drawn(&self) -> u64 {
-        self.total().saturating_sub(self.slot.unwrap_or(0))
+    fn bytes_within_limit(&self) -> u64 {
+        self.total().saturating_sub(self.oversize.unwrap_or(0))
     }
 }
 

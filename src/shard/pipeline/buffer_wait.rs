@@ -21,16 +21,16 @@ use crate::time::Millis;
 
 /// A feed whose backlog has at most this many bytes does not queue, because a few small polls read
 /// it sooner.
-const BURST: u64 = 4 * FEED_SHARE;
+const SMALL_BACKLOG: u64 = 4 * FEED_SHARE;
 /// A large poll is limited so that the pool has room for this many at once.
-const AT_ONCE: u64 = 8;
+const CONCURRENT_LARGE_POLLS: u64 = 8;
 /// After waiting this long, a feed polls with the room that it has. If it has none, it asks for the
 /// oversize permit.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
 /// The queue is emptied and suspended if no feed in it obtains a buffer within this time.
-const STANDSTILL: Duration = Duration::from_millis(100);
+const STALL_LIMIT: Duration = Duration::from_millis(100);
 /// How long a suspended queue accepts no feeds.
-const DISSOLVED_FOR: Duration = Duration::from_secs(2);
+const SUSPENSION: Duration = Duration::from_secs(2);
 
 /// The feeds of a shard that wait for a large poll.
 #[derive(Debug, Default)]
@@ -42,13 +42,27 @@ pub(crate) struct BufferWaitQueue {
     /// their destination may be faster.
     source: SourceKey,
     /// When the first feed joined, or when a feed last obtained its buffer.
-    moved_at: Millis,
-    dissolved_until: Millis,
+    last_progress_at: Millis,
+    suspended_until: Millis,
+}
+
+/// The poll that a feed would like to make.
+pub(crate) struct WantedPoll<'a> {
+    pub feed: FeedId,
+    pub source: &'a SourceKey,
+    /// The feed's connections to upstream and to the destination.
+    pub conns: [ConnId; 2],
+    /// The estimated size of the messages that the feed has not read yet.
+    pub backlog_bytes: u64,
+    /// The size of the poll if memory were plentiful.
+    pub target_bytes: u64,
+    /// The memory that the feed could reserve now.
+    pub available_bytes: u64,
 }
 
 impl BufferWaitQueue {
     pub(super) fn wake_at(&self) -> Wake {
-        self.feeds.front().map(|_| self.moved_at + STANDSTILL)
+        self.feeds.front().map(|_| self.last_progress_at + STALL_LIMIT)
     }
 
     pub(super) fn front(&self) -> Option<FeedId> {
@@ -61,8 +75,8 @@ impl BufferWaitQueue {
         let since = front.filter(|wait| wait.is_queued).and_then(|wait| wait.queued_since);
         if self.feeds.front().map(|(_, since)| *since) != since {
             self.feeds.pop_front();
-        } else if now.since(self.moved_at) >= STANDSTILL {
-            self.dissolved_until = now + DISSOLVED_FOR;
+        } else if now.since(self.last_progress_at) >= STALL_LIMIT {
+            self.suspended_until = now + SUSPENSION;
         } else {
             return false;
         }
@@ -86,7 +100,8 @@ impl BufferWait {
     pub fn begin_turn(&mut self) {
         self.queued_since.take_if(|_| !self.is_queued);
         self.starved_since.take_if(|_| !self.is_starved);
-        (self.is_starved, self.is_queued) = (false, false);
+        self.is_starved = false;
+        self.is_queued = false;
     }
 
     /// Records that the feed has no room for any poll. Returns true once that has lasted for
@@ -107,31 +122,27 @@ impl BufferWait {
 
     /// Decides whether the feed waits for a large poll. If this returns false, the feed polls at
     /// once with the memory that is available.
-    pub fn queue_up(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        (feed, source): (FeedId, &SourceKey),
-        conns: [ConnId; 2],
-        backlog: u64,
-        (size, room): (u64, u64),
-    ) -> bool {
+    pub fn queue_up(&mut self, ctx: &mut Ctx<'_>, poll: WantedPoll<'_>) -> bool {
+        let WantedPoll { feed, source, conns, backlog_bytes, target_bytes, available_bytes } = poll;
         let now = ctx.now.mono;
-        let wanted = backlog.min(size).min(ctx.budget.ceiling() / AT_ONCE);
+        let wanted =
+            backlog_bytes.min(target_bytes).min(ctx.budget.ceiling() / CONCURRENT_LARGE_POLLS);
         let queue = &mut ctx.budget.wait_queue;
         let is_other_source = !queue.feeds.is_empty() && queue.source != *source;
-        if backlog <= BURST || wanted <= FEED_SHARE || is_other_source {
+        if backlog_bytes <= SMALL_BACKLOG || wanted <= FEED_SHARE || is_other_source {
             return false;
         }
-        if queue.front().is_none_or(|first| first == feed) && room >= wanted {
-            queue.moved_at = now;
+        if queue.front().is_none_or(|first| first == feed) && available_bytes >= wanted {
+            queue.last_progress_at = now;
             return false;
         }
-        if !conns.iter().all(|conn| ctx.conns.slot(*conn).is_near) || now < queue.dissolved_until {
+        if !conns.iter().all(|conn| ctx.conns.slot(*conn).is_near) || now < queue.suspended_until {
             return false;
         }
         let since = *self.queued_since.get_or_insert_with(|| {
             if queue.feeds.is_empty() {
-                (queue.source, queue.moved_at) = (source.clone(), now);
+                queue.source = source.clone();
+                queue.last_progress_at = now;
             }
             queue.feeds.push_back((feed, now));
             now

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::paths::{PathId, Paths};
+use super::paths::{PacedPaths, PathId};
 use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
@@ -58,7 +58,7 @@ pub enum Side {
 
 /// The state of a slot. `proven` means that a request has succeeded since the login.
 #[derive(Debug)]
-enum State {
+enum SlotState {
     Down { dial_at: Millis },
     Dialling,
     Up { proven: bool },
@@ -99,7 +99,7 @@ pub struct Slot {
     side: Side,
     cluster: Arc<ClusterPlan>,
     node: Option<Arc<str>>,
-    state: State,
+    state: SlotState,
     backoff: Backoff,
     /// Feeds that use this slot.
     pub feeds: Vec<FeedId>,
@@ -115,7 +115,7 @@ pub struct Slot {
     pub failure: Option<ConnError>,
     /// The server that the last successful dial reached.
     place: Option<Place>,
-    roster: Roster,
+    roster: RosterState,
     /// Whether the server can report the leader of a partition.
     names_primaries: bool,
     /// The round-trip time to this server is known to be short.
@@ -130,7 +130,7 @@ pub struct Slot {
 
 /// What is known of the *roster*, which is the server's list of the nodes in its cluster.
 #[derive(Debug, PartialEq, Eq)]
-enum Roster {
+enum RosterState {
     Unasked,
     Asked,
     Known(Nodes),
@@ -148,7 +148,7 @@ pub struct Conns {
     no_primary: BTreeMap<Ticket, ConnFailure>,
     /// The ticket of the reply that is being delivered to a feed.
     answered: Option<Ticket>,
-    pub(crate) paths: Paths,
+    pub(crate) paths: PacedPaths,
     /// The pings of [`Conns::ping_before_poll`] that are in flight.
     pings: BTreeSet<Ticket>,
 }
@@ -157,13 +157,13 @@ impl Conns {
     /// Assigns a slot to a feed. Each feed gets a slot of its own until the source has the maximum
     /// number of connections to that node. After that, it shares the slot with the fewest feeds.
     pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let most = match options.side {
+        let max_connections = match options.side {
             Side::Upstream => UPSTREAM_CONNECTIONS,
             Side::Downstream => DOWNSTREAM_CONNECTIONS,
         };
         let used = |slot: &Slot| slot.leads_to(&options) && !slot.feeds.is_empty();
-        let index = if self.slots.iter().filter(|slot| used(slot)).count() < most {
-            self.vacant(&options, now, backoff)
+        let index = if self.slots.iter().filter(|slot| used(slot)).count() < max_connections {
+            self.vacant_slot(&options, now, backoff)
         } else {
             let fewest = self.slots.iter().enumerate().filter(|(_, slot)| used(slot));
             fewest.min_by_key(|(_, slot)| slot.feeds.len()).map_or(0, |(index, _)| index)
@@ -175,7 +175,7 @@ impl Conns {
     /// Lends a feed a slot for questions to another node. An existing slot to that node is reused.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
-        let index = known.unwrap_or_else(|| self.vacant(&options, now, backoff));
+        let index = known.unwrap_or_else(|| self.vacant_slot(&options, now, backoff));
         let visitors = &mut self.slots[index].visitors;
         if !visitors.contains(&options.feed) {
             visitors.push(options.feed);
@@ -191,7 +191,7 @@ impl Conns {
         backoff: Backoff,
         until: Millis,
     ) {
-        let index = self.vacant(&options, now, backoff);
+        let index = self.vacant_slot(&options, now, backoff);
         self.keep_pooled(conn_of(index), until);
     }
 
@@ -207,12 +207,13 @@ impl Conns {
 
     pub(crate) fn of_source(&self, source: &SourceKey, side: Side) -> impl Iterator<Item = ConnId> {
         let own = self.slots.iter().enumerate();
-        own.filter(move |(_, it)| it.side == side && it.source == *source).map(|it| conn_of(it.0))
+        own.filter(move |(_, slot)| slot.side == side && slot.source == *source)
+            .map(|(index, _)| conn_of(index))
     }
 
     /// Returns the index of a slot without feeds for this target. It prefers an unused slot to the
     /// same node, then recycles an abandoned slot, and only then adds one.
-    fn vacant(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
+    fn vacant_slot(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
         let free = |slot: &Slot| {
             slot.leads_to(options) && slot.feeds.is_empty() && slot.pooled_until.is_none()
         };
@@ -224,14 +225,14 @@ impl Conns {
             Side::Downstream => Direction::Write,
         };
         let path = self.paths.id_of(&PathKey { cluster: options.cluster.key.clone(), direction });
-        let fresh = Slot::new(options, backoff, path);
-        match self.slots.iter().position(|slot| slot.is_forgotten(now)) {
+        let new_slot = Slot::new(options, backoff, path);
+        match self.slots.iter().position(|slot| slot.is_recyclable(now)) {
             Some(index) => {
-                self.slots[index] = fresh;
+                self.slots[index] = new_slot;
                 index
             }
             None => {
-                self.slots.push(fresh);
+                self.slots.push(new_slot);
                 self.slots.len() - 1
             }
         }
@@ -262,13 +263,15 @@ impl Conns {
     /// are already down.
     pub(super) fn close_source(&mut self, source: &SourceKey, out: &mut Vec<Output>) -> bool {
         let mut are_down = true;
-        for (index, slot) in self.slots.iter_mut().enumerate().filter(|it| it.1.source == *source) {
+        for (index, slot) in
+            self.slots.iter_mut().enumerate().filter(|(_, slot)| slot.source == *source)
+        {
             slot.pooled_until = None;
-            if matches!(slot.state, State::Dialling | State::Up { .. }) {
-                slot.state = State::Closing { proven: false };
+            if matches!(slot.state, SlotState::Dialling | SlotState::Up { .. }) {
+                slot.state = SlotState::Closing { proven: false };
                 out.push(Output::Close { conn: conn_of(index) });
             }
-            are_down &= matches!(slot.state, State::Down { .. });
+            are_down &= matches!(slot.state, SlotState::Down { .. });
         }
         are_down
     }
@@ -283,7 +286,8 @@ impl Conns {
     /// without feeds.
     pub(super) fn forget_source(&mut self, source: &SourceKey) {
         for slot in self.slots.iter_mut().filter(|slot| slot.source == *source) {
-            (slot.source, slot.state) = (SourceKey::default(), State::Down { dial_at: Millis(0) });
+            slot.source = SourceKey::default();
+            slot.state = SlotState::Down { dial_at: Millis(0) };
         }
     }
 
@@ -309,8 +313,8 @@ impl Conns {
     pub fn reach(&self, conn: ConnId, now: Millis) -> Reach {
         let slot = self.slot(conn);
         match (&slot.state, &slot.down_cause) {
-            (State::Up { .. }, _) => Reach::Up,
-            (State::Down { dial_at }, Some(why)) if *dial_at > now => {
+            (SlotState::Up { .. }, _) => Reach::Up,
+            (SlotState::Down { dial_at }, Some(why)) if *dial_at > now => {
                 Reach::Failed(why.to_string())
             }
             _ => Reach::Soon,
@@ -319,8 +323,9 @@ impl Conns {
 
     /// Returns the error if every slot to this node has failed to connect and is waiting to retry.
     pub fn unreachable(&self, options: ConnOptions<'_>, now: Millis) -> Option<String> {
-        let there = (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&options));
-        let mut reaches = there.map(|index| self.reach(conn_of(index), now)).peekable();
+        let slots_to_node =
+            (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&options));
+        let mut reaches = slots_to_node.map(|index| self.reach(conn_of(index), now)).peekable();
         reaches.peek()?;
         let failed = |reach| if let Reach::Failed(why) = reach { Some(why) } else { None };
         reaches.map(failed).collect::<Option<Vec<String>>>()?.pop()
@@ -330,9 +335,9 @@ impl Conns {
     /// after each login gets true.
     pub fn takes_roster(&mut self, conn: ConnId) -> bool {
         let slot = &mut self.slots[conn.0 as usize];
-        let takes = slot.roster == Roster::Unasked;
+        let takes = slot.roster == RosterState::Unasked;
         if takes {
-            slot.roster = Roster::Asked;
+            slot.roster = RosterState::Asked;
         }
         takes
     }
@@ -343,9 +348,9 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         slot.roster = match (roster, &slot.place) {
             (Some(nodes), Some(place)) => {
-                Roster::Known(Nodes::new(&slot.cluster.addresses, nodes, place))
+                RosterState::Known(Nodes::new(&slot.cluster.addresses, nodes, place))
             }
-            _ => Roster::Unasked,
+            _ => RosterState::Unasked,
         };
     }
 
@@ -374,8 +379,8 @@ impl Conns {
     /// The nodes of the cluster, once the server has reported them.
     pub fn nodes(&self, conn: ConnId) -> Option<&Nodes> {
         match &self.slot(conn).roster {
-            Roster::Known(nodes) => Some(nodes),
-            Roster::Unasked | Roster::Asked => None,
+            RosterState::Known(nodes) => Some(nodes),
+            RosterState::Unasked | RosterState::Asked => None,
         }
     }
 
@@ -415,13 +420,13 @@ impl Conns {
 
     /// Whether the connection is logged in.
     pub fn is_up(&self, conn: ConnId) -> bool {
-        matches!(self.slot(conn).state, State::Up { .. })
+        matches!(self.slot(conn).state, SlotState::Up { .. })
     }
 
     /// Whether the pipeline has asked to close the connection, and the driver has not reported its
     /// end yet.
     pub fn is_closing(&self, conn: ConnId) -> bool {
-        matches!(self.slot(conn).state, State::Closing { .. })
+        matches!(self.slot(conn).state, SlotState::Closing { .. })
     }
 
     /// Closes the idle pooled slots whose time is over, and dials the slots that are due. Returns
@@ -437,7 +442,7 @@ impl Conns {
                 self.close_if_unwanted(conn_of(index), out);
             }
             let slot = &mut self.slots[index];
-            let State::Down { dial_at } = slot.state else { continue };
+            let SlotState::Down { dial_at } = slot.state else { continue };
             if !slot.is_wanted() || self.fenced.contains(&slot.source) {
                 continue;
             }
@@ -445,8 +450,9 @@ impl Conns {
                 wake_at(dial_at);
                 continue;
             }
-            slot.state = State::Dialling;
-            let (cluster, node) = (slot.cluster.key.clone(), slot.node.clone());
+            slot.state = SlotState::Dialling;
+            let cluster = slot.cluster.key.clone();
+            let node = slot.node.clone();
             out.push(Output::Connect { conn: conn_of(index), cluster, node });
         }
         next
@@ -459,15 +465,15 @@ impl Conns {
     /// Records that a connection has logged in at `place`.
     pub fn up(&mut self, conn: ConnId, place: Place) {
         let is_there = |slot: &&Slot| {
-            matches!(slot.state, State::Up { .. }) && slot.place.as_ref() == Some(&place)
+            matches!(slot.state, SlotState::Up { .. }) && slot.place.as_ref() == Some(&place)
         };
         let is_near = self.slots.iter().filter(is_there).any(|slot| slot.is_near);
         let slot = &mut self.slots[conn.0 as usize];
         slot.is_near = is_near;
-        slot.state = State::Up { proven: false };
+        slot.state = SlotState::Up { proven: false };
         slot.set_down_cause(None);
         slot.place = Some(place);
-        slot.roster = Roster::Unasked;
+        slot.roster = RosterState::Unasked;
         slot.names_primaries = true;
     }
 
@@ -481,19 +487,21 @@ impl Conns {
         rng: &mut fastrand::Rng,
     ) {
         let slot = &mut self.slots[conn.0 as usize];
-        let ours = !cause.is_fault();
-        let proven =
-            matches!(slot.state, State::Up { proven: true } | State::Closing { proven: true });
-        let wait = if ours && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
-        slot.state = State::Down { dial_at: now + wait };
-        slot.set_down_cause((!ours).then_some(cause));
+        let closed_by_us = !cause.is_fault();
+        let proven = matches!(
+            slot.state,
+            SlotState::Up { proven: true } | SlotState::Closing { proven: true }
+        );
+        let wait = if closed_by_us && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
+        slot.state = SlotState::Down { dial_at: now + wait };
+        slot.set_down_cause((!closed_by_us).then_some(cause));
         slot.pooled_until = None;
     }
 
     /// Records that a request has succeeded on the connection, which resets its back-off.
     pub fn proven(&mut self, conn: ConnId) {
         let slot = &mut self.slots[conn.0 as usize];
-        if let State::Up { proven } = &mut slot.state {
+        if let SlotState::Up { proven } = &mut slot.state {
             *proven = true;
             slot.backoff.reset();
         }
@@ -502,8 +510,8 @@ impl Conns {
     /// Closes a slot that is up.
     pub(crate) fn close_slot(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         let slot = &mut self.slots[conn.0 as usize];
-        if let State::Up { proven } = slot.state {
-            slot.state = State::Closing { proven };
+        if let SlotState::Up { proven } = slot.state {
+            slot.state = SlotState::Closing { proven };
             out.push(Output::Close { conn });
         }
     }
@@ -538,9 +546,11 @@ impl Conns {
     /// blocks.
     pub(crate) fn ping_before_poll(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         self.last_ticket += 1;
-        let (ticket, timeout) = (Ticket(self.last_ticket), self.slot(conn).cluster.request_timeout);
+        let ticket = Ticket(self.last_ticket);
+        let timeout = self.slot(conn).cluster.request_timeout;
         self.pings.insert(ticket);
-        let (request, reply_limit) = (Request::Ping, PING_REPLY);
+        let request = Request::Ping;
+        let reply_limit = PING_REPLY;
         out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
     }
 
@@ -616,7 +626,7 @@ impl Slot {
             side: options.side,
             cluster: options.cluster.clone(),
             node: options.node.cloned(),
-            state: State::Down { dial_at: Millis(0) },
+            state: SlotState::Down { dial_at: Millis(0) },
             backoff,
             feeds: Vec::new(),
             visitors: Vec::new(),
@@ -625,7 +635,7 @@ impl Slot {
             down_cause: None,
             failure: None,
             place: None,
-            roster: Roster::Unasked,
+            roster: RosterState::Unasked,
             names_primaries: true,
             is_near: false,
             capabilities: Capabilities::default(),
@@ -683,7 +693,7 @@ impl Slot {
     }
 
     fn is_joining_pool(&self) -> bool {
-        self.pooled_until.is_some() && matches!(self.state, State::Dialling)
+        self.pooled_until.is_some() && matches!(self.state, SlotState::Dialling)
     }
 
     fn is_wanted(&self) -> bool {
@@ -693,8 +703,8 @@ impl Slot {
     /// Whether the slot may be recycled for another node or source: it is down, its back-off has
     /// expired, no feed wants it, and it either led to one specific node or belonged to a removed
     /// source.
-    fn is_forgotten(&self, now: Millis) -> bool {
-        let is_down = matches!(self.state, State::Down { dial_at } if dial_at <= now);
+    fn is_recyclable(&self, now: Millis) -> bool {
+        let is_down = matches!(self.state, SlotState::Down { dial_at } if dial_at <= now);
         let is_unused = !self.is_wanted() && self.in_flight == 0;
         is_down && (self.node.is_some() || self.source.is_empty()) && is_unused
     }

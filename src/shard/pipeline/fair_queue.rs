@@ -15,15 +15,15 @@ use crate::time::Millis;
 
 /// How often every waiting feed gets a turn. Freed memory is offered only to the first few, and a
 /// later one may need less than they do.
-const RETRY_ALL: Duration = Duration::from_millis(50);
+const RETRY_ALL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Freed memory is offered to the waiting feeds in order, until this many could not use it.
-const REFUSALS: usize = 8;
+const MAX_REFUSED_OFFERS: usize = 8;
 
 /// The bytes that a feed waits for, split into those from its own share and those from the common
 /// pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct MemoryClaim {
     pub share: u64,
     pub pool: u64,
 }
@@ -31,11 +31,11 @@ pub(super) struct Claim {
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
     /// The waiting feeds and their claims, by position in the queue.
-    claims: BTreeMap<u64, (FeedId, Claim)>,
-    places: HashMap<FeedId, u64>,
-    last_place: u64,
-    total: Claim,
-    turn: Turn,
+    claims: BTreeMap<u64, (FeedId, MemoryClaim)>,
+    positions: HashMap<FeedId, u64>,
+    last_position: u64,
+    total: MemoryClaim,
+    turn: CurrentTurn,
     /// Memory has been freed that was not offered to the waiting feeds yet.
     has_freed: bool,
     /// While freed memory is being offered: the queue position of the latest feed that got a turn,
@@ -46,9 +46,9 @@ pub(super) struct FairQueue {
 
 /// What the queue records about the feed whose turn it is.
 #[derive(Debug, Default)]
-struct Turn {
-    ahead: Claim,
-    claim: Option<Claim>,
+struct CurrentTurn {
+    ahead: MemoryClaim,
+    claim: Option<MemoryClaim>,
     was_served: bool,
 }
 
@@ -65,27 +65,27 @@ impl FairQueue {
     #[inline]
     pub fn poll_offer(&mut self) -> Option<FeedId> {
         let (after, refusals) = match self.offer.take() {
-            Some((place, before)) => {
-                (place, before + usize::from(self.claims.contains_key(&place)))
+            Some((position, before)) => {
+                (position, before + usize::from(self.claims.contains_key(&position)))
             }
             None if !self.is_empty() && std::mem::take(&mut self.has_freed) => (0, 0),
             None => return None,
         };
-        let next = self.claims.range(after + 1..).next().filter(|_| refusals < REFUSALS);
-        let (place, (feed, _)) = next?;
-        self.offer = Some((*place, refusals));
+        let next = self.claims.range(after + 1..).next().filter(|_| refusals < MAX_REFUSED_OFFERS);
+        let (position, (feed, _)) = next?;
+        self.offer = Some((*position, refusals));
         Some(*feed)
     }
 
     #[inline]
     pub fn begin_turn(&mut self, feed: FeedId) {
         if !self.is_empty() {
-            self.turn = Turn { ahead: self.ahead_of(feed), ..Turn::default() };
+            self.turn = CurrentTurn { ahead: self.claims_ahead_of(feed), ..CurrentTurn::default() };
         }
     }
 
     /// The bytes that the feed whose turn it is must leave to others.
-    pub fn ahead(&self) -> Claim {
+    pub fn ahead(&self) -> MemoryClaim {
         self.turn.ahead
     }
 
@@ -95,7 +95,7 @@ impl FairQueue {
     }
 
     /// Records that the feed whose turn it is needs these bytes.
-    pub fn wait(&mut self, claim: Claim) {
+    pub fn wait(&mut self, claim: MemoryClaim) {
         self.turn.claim = Some(claim);
     }
 
@@ -115,15 +115,15 @@ impl FairQueue {
     /// The time at which every waiting feed gets a turn, whether or not memory was freed.
     pub fn poll_timeout(&mut self, now: Millis) -> Wake {
         if !self.is_empty() {
-            self.retry_at.get_or_insert(now + RETRY_ALL);
+            self.retry_at.get_or_insert(now + RETRY_ALL_INTERVAL);
         }
         self.retry_at
     }
 
-    fn ahead_of(&self, feed: FeedId) -> Claim {
+    fn claims_ahead_of(&self, feed: FeedId) -> MemoryClaim {
         match self.claims.first_key_value() {
-            Some((_, (first, _))) if *first == feed => Claim::default(),
-            Some((_, (_, claim))) if self.places.contains_key(&feed) => *claim,
+            Some((_, (first, _))) if *first == feed => MemoryClaim::default(),
+            Some((_, (_, claim))) if self.positions.contains_key(&feed) => *claim,
             _ => self.total,
         }
     }
@@ -131,20 +131,20 @@ impl FairQueue {
     /// Applies the outcome of the feed's turn to the queue. Returns whether the feed has left its
     /// position, which may make room for others.
     fn update(&mut self, feed: FeedId) -> bool {
-        let Turn { claim, was_served, .. } = std::mem::take(&mut self.turn);
-        let before = self.places.remove(&feed);
-        if let Some((_, old)) = before.and_then(|place| self.claims.remove(&place)) {
+        let CurrentTurn { claim, was_served, .. } = std::mem::take(&mut self.turn);
+        let before = self.positions.remove(&feed);
+        if let Some((_, old)) = before.and_then(|position| self.claims.remove(&position)) {
             self.total.share -= old.share;
             self.total.pool -= old.pool;
         }
         let Some(claim) = claim else { return before.is_some() };
-        let place = before.filter(|_| !was_served).unwrap_or(self.last_place + 1);
-        self.last_place = self.last_place.max(place);
-        self.places.insert(feed, place);
-        self.claims.insert(place, (feed, claim));
+        let position = before.filter(|_| !was_served).unwrap_or(self.last_position + 1);
+        self.last_position = self.last_position.max(position);
+        self.positions.insert(feed, position);
+        self.claims.insert(position, (feed, claim));
         self.total.share += claim.share;
         self.total.pool += claim.pool;
-        before.is_some_and(|before| before != place)
+        before.is_some_and(|before| before != position)
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
         if is_served {
             queue.served();
         }
-        pool.into_iter().for_each(|pool| queue.wait(Claim { share: 0, pool }));
+        pool.into_iter().for_each(|pool| queue.wait(MemoryClaim { share: 0, pool }));
         queue.end_turn(FeedId(feed));
         ahead
     }

@@ -104,7 +104,7 @@ impl AnyFeed {
 }
 
 /// A feed with the scheduler's state for it.
-pub(super) struct Scheduled {
+pub(super) struct ScheduledFeed {
     pub feed: AnyFeed,
     pub source: SourceKey,
     /// The earliest timer that is queued for the feed.
@@ -118,19 +118,19 @@ pub(super) struct Scheduled {
 /// All feeds of a shard, by id.
 #[derive(Default)]
 pub(crate) struct Feeds {
-    all: BTreeMap<FeedId, Scheduled>,
+    all: BTreeMap<FeedId, ScheduledFeed>,
     /// The ids of the routed feeds. They all get a turn whenever memory is freed, which happens at
     /// every ack, so finding them must not require a scan of `all`.
     routed: BTreeSet<FeedId>,
     /// Events that arrived before their mirror feed was added. Only the first of each variant is
     /// kept.
-    early: BTreeMap<FeedId, Vec<MirrorEvent>>,
+    early_mirror_events: BTreeMap<FeedId, Vec<MirrorEvent>>,
     /// The highest id of a routed feed so far. They are added in the order of their ids, so a
     /// higher id belongs to a feed that is yet to come.
     pub(super) last_routed: Option<FeedId>,
     /// Events of worker threads that arrived before their feed was added. The list is bounded,
     /// because each worker limits its unanswered events.
-    pub(super) early_workers: Vec<(FeedId, WorkerEvent)>,
+    pub(super) early_worker_events: Vec<(FeedId, WorkerEvent)>,
 }
 
 impl Feeds {
@@ -139,9 +139,11 @@ impl Feeds {
             self.routed.insert(id);
             self.last_routed = self.last_routed.max(Some(id));
         }
-        self.all
-            .insert(id, Scheduled { feed, source, timer: None, draining: false, paused: false });
-        for event in self.early.remove(&id).unwrap_or_default() {
+        self.all.insert(
+            id,
+            ScheduledFeed { feed, source, timer: None, draining: false, paused: false },
+        );
+        for event in self.early_mirror_events.remove(&id).unwrap_or_default() {
             self.handle_mirror(id, event);
         }
     }
@@ -150,18 +152,18 @@ impl Feeds {
         if let Some(feed) = self.mirror_mut(id) {
             return feed.handle_event(event);
         }
-        let early = self.early.entry(id).or_default();
-        if early.iter().all(|it| discriminant(it) != discriminant(&event)) {
-            early.push(event);
+        let early_mirror_events = self.early_mirror_events.entry(id).or_default();
+        if early_mirror_events.iter().all(|earlier| discriminant(earlier) != discriminant(&event)) {
+            early_mirror_events.push(event);
         }
     }
 
-    pub(super) fn remove(&mut self, id: FeedId) -> Option<Scheduled> {
+    pub(super) fn remove(&mut self, id: FeedId) -> Option<ScheduledFeed> {
         self.routed.remove(&id);
         self.all.remove(&id)
     }
 
-    pub(super) fn scheduled(&mut self, id: FeedId) -> Option<&mut Scheduled> {
+    pub(super) fn scheduled(&mut self, id: FeedId) -> Option<&mut ScheduledFeed> {
         self.all.get_mut(&id)
     }
 

@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::conns::Conns;
-use super::feeds::{Feeds, Scheduled};
-use super::source::Source;
+use super::feeds::{Feeds, ScheduledFeed};
+use super::source::ShardSource;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::event::{Output, Wake};
 use crate::shard::mailbox::ShardMessage;
 use crate::time::Millis;
 
-type Sources = BTreeMap<SourceKey, Source>;
+type SourcesByKey = BTreeMap<SourceKey, ShardSource>;
 
 /// Reports that the pipeline has dropped a source, which will write no further state file.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,41 +32,41 @@ pub(crate) struct Removed {
 
 /// The feeds and sources that are being removed.
 #[derive(Default)]
-pub(crate) struct Leaving {
+pub(crate) struct Removals {
     /// The feeds that are draining. Once a feed has stopped, the value is the generation of the
     /// save that it waits for.
     feeds: BTreeMap<FeedId, Option<u64>>,
-    sources: BTreeMap<SourceKey, Departure>,
+    sources: BTreeMap<SourceKey, SourceRemoval>,
     /// The feeds that are removed while their source stays.
-    single: BTreeSet<FeedId>,
+    released_feeds: BTreeSet<FeedId>,
     /// The numbers of successful and of failed saves of removed sources, so that the shard's
     /// counters never go down.
     pub saves: (u64, u64),
 }
 
 /// The removal of one source.
-struct Departure {
+struct SourceRemoval {
     deadline: Millis,
     is_overdue: bool,
     feeds: Vec<FeedId>,
 }
 
-impl Departure {
+impl SourceRemoval {
     /// Whether to give up saving: the latest save has failed, no other is in flight, and the
     /// deadline has passed.
-    fn cannot_save(&self, source: &Source) -> bool {
+    fn cannot_save(&self, source: &ShardSource) -> bool {
         self.is_overdue && source.lane.failing() && source.lane.due_at().is_some()
     }
 }
 
-impl Leaving {
+impl Removals {
     pub fn add_feed(&mut self, id: FeedId) {
         self.feeds.insert(id, None);
-        self.single.insert(id);
+        self.released_feeds.insert(id);
     }
 
     pub fn add_source(&mut self, key: SourceKey, deadline: Millis) {
-        self.sources.insert(key, Departure { deadline, is_overdue: false, feeds: Vec::new() });
+        self.sources.insert(key, SourceRemoval { deadline, is_overdue: false, feeds: Vec::new() });
     }
 
     pub fn contains(&self, id: FeedId) -> bool {
@@ -76,7 +76,9 @@ impl Leaving {
     /// Tells the control thread that a feed is gone, unless it was removed together with its
     /// source.
     pub(super) fn handle_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
-        out.extend(self.single.take(&id).map(ShardMessage::Released).map(Output::ToControl));
+        out.extend(
+            self.released_feeds.take(&id).map(ShardMessage::Released).map(Output::ToControl),
+        );
     }
 
     /// Starts to drain the feeds of the sources that are being removed. Closes a source's
@@ -84,22 +86,22 @@ impl Leaving {
     pub(super) fn begin_step(
         &mut self,
         now: Millis,
-        sources: &mut Sources,
+        sources: &mut SourcesByKey,
         conns: &mut Conns,
         ready: &mut VecDeque<FeedId>,
         out: &mut Vec<Output>,
     ) {
-        for (key, departure) in &mut self.sources {
+        for (key, removal) in &mut self.sources {
             let Some(source) = sources.get_mut(key) else { continue };
             source.lane.set_interval(Duration::ZERO);
             for &id in &source.feeds {
                 if self.feeds.insert(id, None).is_none() {
-                    departure.feeds.push(id);
+                    removal.feeds.push(id);
                     ready.push_back(id);
                 }
             }
-            departure.is_overdue |= now >= departure.deadline;
-            if departure.is_overdue {
+            removal.is_overdue |= now >= removal.deadline;
+            if removal.is_overdue {
                 conns.close_source(key, out);
             }
         }
@@ -107,22 +109,23 @@ impl Leaving {
 
     /// Returns a feed that can be dropped: it has stopped, and none of its requests is in flight.
     /// If its source stays, its final position must also be on disk.
-    pub(super) fn poll_feed(
+    pub(super) fn next_droppable_feed(
         &mut self,
         feeds: &mut Feeds,
-        sources: &mut Sources,
+        sources: &mut SourcesByKey,
         conns: &Conns,
     ) -> Option<FeedId> {
         let id = self.feeds.iter_mut().find_map(|(&id, generation)| {
-            let Scheduled { feed, source: key, .. } = feeds.scheduled(id)?;
+            let ScheduledFeed { feed, source: key, .. } = feeds.scheduled(id)?;
             let source = sources.get_mut(key)?;
-            let departure = self.sources.get(key);
-            let is_over = feed.is_released() || departure.is_some_and(|it| it.cannot_save(source));
+            let removal = self.sources.get(key);
+            let is_over =
+                feed.is_released() || removal.is_some_and(|removal| removal.cannot_save(source));
             if !is_over || conns.has_request_of(id) {
                 return None;
             }
             let lane = &mut source.lane;
-            let is_saved = departure.is_some() || {
+            let is_saved = removal.is_some() || {
                 let generation = *generation.get_or_insert_with(|| lane.barrier());
                 lane.reached(generation)
             };
@@ -135,7 +138,7 @@ impl Leaving {
     /// Drops the sources that have no feed, save or connection left. Returns the next deadline.
     pub(super) fn end_step(
         &mut self,
-        sources: &mut Sources,
+        sources: &mut SourcesByKey,
         conns: &mut Conns,
         paused: &mut BTreeSet<SourceKey>,
         out: &mut Vec<Output>,
@@ -143,21 +146,26 @@ impl Leaving {
         if self.sources.is_empty() {
             return None;
         }
-        let is_over = |key: &SourceKey, departure: &mut Departure| {
+        let is_over = |key: &SourceKey, removal: &mut SourceRemoval| {
             let Some(source) = sources.get(key) else { return true };
-            let is_saved = source.lane.is_quiet() || departure.cannot_save(source);
+            let is_saved = source.lane.is_quiet() || removal.cannot_save(source);
             source.feeds.is_empty() && conns.close_source(key, out) && is_saved
         };
         let over: Vec<_> = self.sources.extract_if(.., is_over).collect();
-        for (key, Departure { is_overdue, feeds, .. }) in over {
-            let (saves, failures) = sources.remove(&key).map_or((0, 0), |it| it.lane.totals());
+        for (key, SourceRemoval { is_overdue, feeds, .. }) in over {
+            let (saves, failures) =
+                sources.remove(&key).map_or((0, 0), |source| source.lane.totals());
             self.saves = (self.saves.0 + saves, self.saves.1 + failures);
             conns.forget_source(&key);
             // If the source is added again, the control thread says again whether it is paused.
             paused.remove(&key);
             out.push(Output::Removed(Removed { source: key, feeds, is_drained: !is_overdue }));
         }
-        self.sources.values().filter(|it| !it.is_overdue).map(|it| it.deadline).min()
+        self.sources
+            .values()
+            .filter(|removal| !removal.is_overdue)
+            .map(|removal| removal.deadline)
+            .min()
     }
 }
 

@@ -28,10 +28,10 @@ use std::time::Duration;
 
 use self::budget::Budget;
 use self::conns::Conns;
-use self::feeds::{AnyFeed, Feeds, Scheduled};
-use self::leaving::Leaving;
-use self::paths::Paths;
-use self::source::Source;
+use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
+use self::leaving::Removals;
+use self::paths::PacedPaths;
+use self::source::ShardSource;
 use self::timers::Timers;
 use self::waiter::Purpose;
 use super::event::{
@@ -77,14 +77,14 @@ pub struct Pipeline {
     budget: Budget,
     conns: Conns,
     pub(crate) feeds: Feeds,
-    sources: BTreeMap<SourceKey, Source>,
+    sources: BTreeMap<SourceKey, ShardSource>,
     /// The feeds that get a turn in this step.
     ready: VecDeque<FeedId>,
     timers: Timers,
     watches: Watches,
     /// The sources that the operator has paused.
     paused: BTreeSet<SourceKey>,
-    leaving: Leaving,
+    leaving: Removals,
     /// The daemon is stopping, so every feed finishes its sends and saves.
     draining: bool,
     /// The end of the drain has been reported to the control thread.
@@ -105,7 +105,7 @@ impl Pipeline {
             timers: Timers::default(),
             watches: Watches::default(),
             paused: BTreeSet::new(),
-            leaving: Leaving::default(),
+            leaving: Removals::default(),
             draining: false,
             drained: false,
         }
@@ -115,7 +115,7 @@ impl Pipeline {
     /// of shards that share each limit.
     pub(crate) fn paced(config: PipelineConfig, shards: u16) -> Pipeline {
         let mut pipeline = Pipeline::new(config);
-        pipeline.conns.paths = Paths::paced(shards);
+        pipeline.conns.paths = PacedPaths::paced(shards);
         pipeline
     }
 
@@ -132,53 +132,58 @@ impl Pipeline {
         self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready);
         self.leaving.begin_step(now.mono, &mut self.sources, &mut self.conns, &mut self.ready, out);
         self.take_turns(now, out);
-        while let Some(id) = self.leaving.poll_feed(&mut self.feeds, &mut self.sources, &self.conns)
+        while let Some(id) =
+            self.leaving.next_droppable_feed(&mut self.feeds, &mut self.sources, &self.conns)
         {
             self.drop_feed(now, id, out);
             self.take_turns(now, out);
         }
-        let starved = self.budget.fair_queue.poll_timeout(now.mono);
+        let memory_retry = self.budget.fair_queue.poll_timeout(now.mono);
         let watch = self.with_watches(now, out, Watches::turn);
         let leaving =
             self.leaving.end_step(&mut self.sources, &mut self.conns, &mut self.paused, out);
-        let saves = self.save(now, out);
+        let saves = self.start_due_saves(now, out);
         self.finish_drain(out);
         let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
-        let (timer, queued) = (self.timers.poll_timeout(), self.budget.wait_queue.wake_at());
+        let timer = self.timers.poll_timeout();
+        let queue_retry = self.budget.wait_queue.wake_at();
         let paced = self.conns.paths.end_step(now.mono, out);
-        [watch, leaving, saves, dials, timer, starved, queued, paced].into_iter().flatten().min()
+        [watch, leaving, saves, dials, timer, memory_retry, queue_retry, paced]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the status of every mirror feed.
     pub fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
-        let shown = |feed: &Feed| {
-            let mut shown = feed.snapshot(now, &self.conns);
-            let source = self.sources.get(&shown.source)?;
+        let status = |feed: &Feed| {
+            let mut status = feed.snapshot(now, &self.conns);
+            let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
-                shown.condition = source.condition(shown.condition, now);
+                status.condition = source.condition(status.condition, now);
             }
-            Some(shown)
+            Some(status)
         };
-        self.feeds.mirrors().filter_map(shown).collect()
+        self.feeds.mirrors().filter_map(status).collect()
     }
 
     /// Returns the status of every routed feed.
     pub(crate) fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
-        let shown = |feed: &RoutedFeed| {
-            let mut shown = feed.snapshot(now);
-            if let Some(source) = self.sources.get(&shown.source).filter(|_| !feed.has_stopped()) {
-                shown.condition = source.condition(shown.condition, now);
+        let status = |feed: &RoutedFeed| {
+            let mut status = feed.snapshot(now);
+            if let Some(source) = self.sources.get(&status.source).filter(|_| !feed.has_stopped()) {
+                status.condition = source.condition(status.condition, now);
             }
-            shown
+            status
         };
-        self.feeds.routed_ids().filter_map(|id| self.feeds.routed(id)).map(shown).collect()
+        self.feeds.routed_ids().filter_map(|id| self.feeds.routed(id)).map(status).collect()
     }
 
     /// Samples what each mirror is waiting for, and returns the bottleneck of each mirror that has
     /// one.
     pub(crate) fn bottlenecks(&mut self, now: Now, usage: &Usage) -> Vec<(SourceKey, Bottleneck)> {
         let Pipeline { sources, feeds, conns, .. } = self;
-        let diagnose = |(key, source): (&SourceKey, &mut Source)| {
+        let diagnose = |(key, source): (&SourceKey, &mut ShardSource)| {
             Some((key.clone(), source.diagnose(now.mono, key, feeds, conns, usage)?))
         };
         sources.iter_mut().filter_map(diagnose).collect()
@@ -210,7 +215,7 @@ impl Pipeline {
             }
             Input::Conn(event) => self.handle_conn_event(now, event, out),
             Input::Persisted { source, generation, result } => {
-                self.persisted(now, &source, generation, result, out);
+                self.handle_save_result(now, &source, generation, result, out);
             }
             Input::Pg { conn, event } => self.with_routed(now, conn.feed(), out, |feed, ctx| {
                 feed.handle_event(ctx, SourceEvent::Pg(conn, event));
@@ -234,13 +239,15 @@ impl Pipeline {
                 self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
             }
             Input::DestinationReady { feed, result } => {
-                self.with_feed(now, feed, out, |feed, ctx| feed.handle_recreated(ctx, result.err()))
+                self.with_mirror(now, feed, out, |feed, ctx| {
+                    feed.handle_recreated(ctx, result.err())
+                })
             }
             Input::ReleaseDestination { feed } => {
-                self.with_feed(now, feed, out, |feed, ctx| feed.release_destination(ctx));
+                self.with_mirror(now, feed, out, |feed, ctx| feed.release_destination(ctx));
             }
             Input::DestinationChanged { feed, created_at } => {
-                self.with_feed(now, feed, out, |feed, ctx| {
+                self.with_mirror(now, feed, out, |feed, ctx| {
                     feed.handle_destination_seen(ctx, created_at);
                 });
             }
@@ -273,7 +280,7 @@ impl Pipeline {
 
     fn handle_worker(&mut self, now: Now, id: FeedId, event: WorkerEvent, out: &mut Vec<Output>) {
         if Some(id) > self.feeds.last_routed {
-            return self.feeds.early_workers.push((id, event));
+            return self.feeds.early_worker_events.push((id, event));
         }
         // Several events in a row from one worker need only one turn of the feed.
         self.ready.pop_back_if(|last| *last == id);
@@ -346,20 +353,22 @@ impl Pipeline {
     }
 
     fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Output>) {
-        let (id, key) = (spec.id, spec.plan.key.clone());
+        let id = spec.id;
+        let key = spec.plan.key.clone();
         self.source(&spec.plan, spec.generation).reclaim(&mut spec);
         self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
     fn add_routed(&mut self, now: Now, mut spec: RoutedSpec, out: &mut Vec<Output>) {
-        let (id, key) = (spec.id, spec.plan.key.clone());
+        let id = spec.id;
+        let key = spec.plan.key.clone();
         // A routed source saves as often as the disk allows, because upstream can only forget what
         // is saved.
-        let new = || Source::new(Duration::ZERO, spec.generation);
+        let new = || ShardSource::new(Duration::ZERO, spec.generation);
         let source = self.sources.entry(key.clone()).or_insert_with(new);
         source.carried_routed = std::mem::take(&mut spec.carried);
         self.insert(now, id, key, out, |ctx| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx))));
-        for (id, event) in std::mem::take(&mut self.feeds.early_workers) {
+        for (id, event) in std::mem::take(&mut self.feeds.early_worker_events) {
             self.handle_worker(now, id, event, out);
         }
     }
@@ -384,21 +393,23 @@ impl Pipeline {
     /// harmless: they skip unknown ids.
     fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
         self.budget.remove_feed();
-        self.act(now, id, out, AnyFeed::release);
+        self.call_feed(now, id, out, AnyFeed::release);
         self.conns.remove_feed(id, out);
         self.watches.remove_feed(id);
         // If the feed was still waiting for the oversize permit, this withdraws its request.
         out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: id }));
         self.leaving.handle_dropped(id, out);
-        let Some(Scheduled { feed, source, .. }) = self.feeds.remove(id) else { return };
+        let Some(ScheduledFeed { feed, source, .. }) = self.feeds.remove(id) else { return };
         self.sources.entry(source).and_modify(|source| source.carry(id, feed));
     }
 
     /// The state that the feeds of this mirror share, which is created at the first call.
-    fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut Source {
+    fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut ShardSource {
         let is_balanced = plan.partitions == Partitions::Balanced;
         let interval = if is_balanced { Duration::ZERO } else { plan.state_interval };
-        self.sources.entry(plan.key.clone()).or_insert_with(|| Source::new(interval, generation))
+        self.sources
+            .entry(plan.key.clone())
+            .or_insert_with(|| ShardSource::new(interval, generation))
     }
 
     /// Hands a reply to the feed or the watch that made the request.
@@ -430,12 +441,14 @@ impl Pipeline {
                 feed.handle_probe(ctx, conn, result);
             }),
             Purpose::Roster | Purpose::UpstreamRoster => {
-                self.with_feed(now, waiter.feed, out, |feed, ctx| feed.handle_reply(ctx, to, None));
+                self.with_mirror(now, waiter.feed, out, |feed, ctx| {
+                    feed.handle_reply(ctx, to, None)
+                });
                 // The connection asks for the list of nodes only once, so any of its feeds may be
                 // waiting for this reply.
                 let failure = self.conns.handle_roster(conn, result).err();
                 for id in self.conns.slot(conn).feeds.clone() {
-                    self.with_feed(now, id, out, |feed, ctx| {
+                    self.with_mirror(now, id, out, |feed, ctx| {
                         failure.iter().for_each(|why| feed.handle_roster_failure(ctx, conn, why));
                     });
                 }
@@ -445,7 +458,7 @@ impl Pipeline {
                 self.wake_waiting();
                 self.with_watches(now, out, |watches, cx| watches.handle_reply(cx, waiter, result));
             }
-            _ => self.with_feed(now, waiter.feed, out, |feed, ctx| {
+            _ => self.with_mirror(now, waiter.feed, out, |feed, ctx| {
                 ctx.reply_scan = scan;
                 feed.handle_reply(ctx, to, Some(result));
             }),
@@ -456,15 +469,16 @@ impl Pipeline {
         &mut self,
         now: Now,
         out: &mut Vec<Output>,
-        act: impl FnOnce(&mut Watches, &mut WatchCtx<'_>) -> T,
+        action: impl FnOnce(&mut Watches, &mut WatchCtx<'_>) -> T,
     ) -> T {
         let Pipeline { watches, feeds, conns, budget: Budget { reserve, .. }, ready, .. } = self;
-        let (now, draining) = (now.mono, self.draining);
-        act(watches, &mut WatchCtx { now, feeds, conns, reserve, ready, out, draining })
+        let now = now.mono;
+        let draining = self.draining;
+        action(watches, &mut WatchCtx { now, feeds, conns, reserve, ready, out, draining })
     }
 
     /// Handles the end of a save. After a success, each feed learns which position is on disk.
-    fn persisted(
+    fn handle_save_result(
         &mut self,
         now: Now,
         key: &SourceKey,
@@ -473,14 +487,16 @@ impl Pipeline {
         out: &mut Vec<Output>,
     ) {
         let Some(source) = self.sources.get_mut(key) else { return };
-        let good = result.is_ok();
-        source.problem = result.err();
-        let saved = source.lane.finished(now.mono, generation, good, &mut self.rng);
+        let is_ok = result.is_ok();
+        source.save_error = result.err();
+        let saved = source.lane.finished(now.mono, generation, is_ok, &mut self.rng);
         let feeds = source.feeds.clone();
         self.ready.extend(feeds.iter().copied());
-        if let Some(problem) = source.problem.clone() {
+        if let Some(save_error) = source.save_error.clone() {
             for feed in feeds {
-                self.with_routed(now, feed, out, |feed, ctx| feed.handle_save_error(ctx, &problem));
+                self.with_routed(now, feed, out, |feed, ctx| {
+                    feed.handle_save_error(ctx, &save_error)
+                });
             }
         }
         let Saved::Durable(positions) = saved else { return };
@@ -490,16 +506,16 @@ impl Pipeline {
     }
 
     /// Like [`Pipeline::deliver`], but does nothing unless the feed is a mirror feed.
-    fn with_feed(
+    fn with_mirror(
         &mut self,
         now: Now,
         id: FeedId,
         out: &mut Vec<Output>,
-        act: impl FnOnce(&mut Feed, &mut Ctx<'_>),
+        action: impl FnOnce(&mut Feed, &mut Ctx<'_>),
     ) {
         self.deliver(now, id, out, |feed, ctx| {
             if let AnyFeed::Mirror(feed) = feed {
-                act(feed, ctx);
+                action(feed, ctx);
             }
         });
     }
@@ -510,11 +526,11 @@ impl Pipeline {
         now: Now,
         id: FeedId,
         out: &mut Vec<Output>,
-        act: impl FnOnce(&mut RoutedFeed, &mut Ctx<'_>),
+        action: impl FnOnce(&mut RoutedFeed, &mut Ctx<'_>),
     ) {
         self.deliver(now, id, out, |feed, ctx| {
             if let AnyFeed::Routed(feed) = feed {
-                act(feed, ctx);
+                action(feed, ctx);
             }
         });
     }
@@ -525,26 +541,27 @@ impl Pipeline {
         now: Now,
         id: FeedId,
         out: &mut Vec<Output>,
-        act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
+        action: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) {
-        self.act(now, id, out, act);
+        self.call_feed(now, id, out, action);
         self.ready.push_back(id);
     }
 
     /// Calls a feed with the shard's resources. Every call into an existing feed passes through
     /// here. Returns the time at which the feed wants its next turn.
-    fn act(
+    fn call_feed(
         &mut self,
         now: Now,
         id: FeedId,
         out: &mut Vec<Output>,
-        act: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
+        action: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) -> Wake {
         let scheduled = self.feeds.scheduled(id)?;
         let source = self.sources.get_mut(&scheduled.source)?;
         let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
-        (ctx.draining, ctx.paused) = (scheduled.draining, scheduled.paused);
-        act(&mut scheduled.feed, &mut ctx);
+        ctx.draining = scheduled.draining;
+        ctx.paused = scheduled.paused;
+        action(&mut scheduled.feed, &mut ctx);
         let wake_at = ctx.wake_at;
         self.wake_waiting();
         wake_at
@@ -594,7 +611,7 @@ impl Pipeline {
         scheduled.draining = self.draining || self.leaving.contains(id);
         scheduled.paused = self.paused.contains(&scheduled.source);
         self.budget.fair_queue.begin_turn(id);
-        let mut wake_at = self.act(now, id, out, AnyFeed::turn);
+        let mut wake_at = self.call_feed(now, id, out, AnyFeed::turn);
         self.budget.fair_queue.end_turn(id);
         let Some(scheduled) = self.feeds.scheduled(id) else { return };
         if let AnyFeed::Mirror(feed) = &mut scheduled.feed
@@ -607,7 +624,7 @@ impl Pipeline {
     }
 
     /// Starts the saves that are due, and returns when the next one will be.
-    fn save(&mut self, now: Now, out: &mut Vec<Output>) -> Wake {
+    fn start_due_saves(&mut self, now: Now, out: &mut Vec<Output>) -> Wake {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
             source.save_if_due(now, key, self.shard, &mut self.feeds, out);

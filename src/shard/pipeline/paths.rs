@@ -25,7 +25,7 @@ const PINGED_BYTES: u64 = 64 << 10;
 pub(crate) struct PathId(usize);
 
 #[derive(Debug, Default)]
-pub(crate) struct Paths {
+pub(crate) struct PacedPaths {
     /// The number of shards in the daemon, or `None` if this pipeline is not paced.
     shards: Option<u16>,
     keys: Vec<PathKey>,
@@ -33,10 +33,10 @@ pub(crate) struct Paths {
     windows: Vec<InFlightWindow>,
 }
 
-impl Paths {
+impl PacedPaths {
     /// Creates the paths of a paced shard, in a daemon with this many shards.
-    pub fn paced(shards: u16) -> Paths {
-        Paths { shards: Some(shards), ..Paths::default() }
+    pub fn paced(shards: u16) -> PacedPaths {
+        PacedPaths { shards: Some(shards), ..PacedPaths::default() }
     }
 
     /// Returns the id of a path, and adds the path if it is new. Its window starts at the size that

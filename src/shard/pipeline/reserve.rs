@@ -36,8 +36,8 @@ pub enum Use {
 pub struct Reserve {
     lent: u64,
     loans: HashMap<(FeedId, Use), Loan>,
-    line: BTreeMap<u64, (FeedId, Use)>,
-    last_place: u64,
+    queue: BTreeMap<u64, (FeedId, Use)>,
+    last_position: u64,
     granted: Vec<FeedId>,
 }
 
@@ -45,7 +45,7 @@ pub struct Reserve {
 struct Loan {
     bytes: u64,
     /// The position in the queue, until the loan is granted.
-    place: Option<u64>,
+    position: Option<u64>,
 }
 
 impl Reserve {
@@ -56,59 +56,59 @@ impl Reserve {
 
     /// The number of loans that are requested and not granted yet.
     pub fn waiting(&self) -> usize {
-        self.line.len()
+        self.queue.len()
     }
 
     /// Requests a loan of `bytes`, and returns whether it is granted. If not, the feed joins the
     /// queue or keeps its position there, and [`Reserve::take_granted`] returns the feed when its
     /// turn has come.
-    pub fn borrow(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
-        assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {what:?} can never be lent");
-        match self.loans.get(&(feed, what)) {
-            Some(loan) if loan.bytes == bytes => return loan.place.is_none(),
-            Some(_) => self.give_back(feed, what),
+    pub fn borrow(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
+        assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {purpose:?} can never be lent");
+        match self.loans.get(&(feed, purpose)) {
+            Some(loan) if loan.bytes == bytes => return loan.position.is_none(),
+            Some(_) => self.give_back(feed, purpose),
             None => {}
         }
-        if self.line.is_empty() && self.fits(bytes) {
-            self.lend(feed, what, bytes);
+        if self.queue.is_empty() && self.fits(bytes) {
+            self.lend(feed, purpose, bytes);
             return true;
         }
-        self.last_place += 1;
-        self.line.insert(self.last_place, (feed, what));
-        self.loans.insert((feed, what), Loan { bytes, place: Some(self.last_place) });
+        self.last_position += 1;
+        self.queue.insert(self.last_position, (feed, purpose));
+        self.loans.insert((feed, purpose), Loan { bytes, position: Some(self.last_position) });
         false
     }
 
     /// Borrows `bytes` only if they are free and nobody waits, for a request that can be skipped.
     /// Returns false otherwise, and also if the feed already has this loan.
-    pub fn borrow_now(&mut self, feed: FeedId, what: Use, bytes: u64) -> bool {
-        let is_free = self.line.is_empty() && self.fits(bytes);
-        if !is_free || self.loans.contains_key(&(feed, what)) {
+    pub fn borrow_now(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
+        let is_free = self.queue.is_empty() && self.fits(bytes);
+        if !is_free || self.loans.contains_key(&(feed, purpose)) {
             return false;
         }
-        self.lend(feed, what, bytes);
+        self.lend(feed, purpose, bytes);
         true
     }
 
     /// Returns a granted loan, or withdraws a request for one. It does nothing if the feed has
     /// neither.
-    pub fn give_back(&mut self, feed: FeedId, what: Use) {
-        let Some(loan) = self.loans.remove(&(feed, what)) else { return };
-        match loan.place {
-            Some(place) => {
-                self.line.remove(&place);
+    pub fn give_back(&mut self, feed: FeedId, purpose: Use) {
+        let Some(loan) = self.loans.remove(&(feed, purpose)) else { return };
+        match loan.position {
+            Some(position) => {
+                self.queue.remove(&position);
             }
             None => {
                 assert!(
                     loan.bytes <= self.lent,
-                    "{} bytes come back for {what:?}, {} are lent",
+                    "{} bytes come back for {purpose:?}, {} are lent",
                     loan.bytes,
                     self.lent
                 );
                 self.lent -= loan.bytes;
             }
         }
-        self.serve();
+        self.grant_waiting();
     }
 
     /// The feeds whose loans were granted after a wait.
@@ -120,25 +120,25 @@ impl Reserve {
         bytes <= SHARD_RESERVE - self.lent
     }
 
-    fn lend(&mut self, feed: FeedId, what: Use, bytes: u64) {
+    fn lend(&mut self, feed: FeedId, purpose: Use, bytes: u64) {
         self.lent += bytes;
         assert!(
             self.lent <= SHARD_RESERVE,
             "{} bytes of a reserve of {SHARD_RESERVE} are lent",
             self.lent
         );
-        self.loans.insert((feed, what), Loan { bytes, place: None });
+        self.loans.insert((feed, purpose), Loan { bytes, position: None });
     }
 
     /// Grants loans from the front of the queue while they fit.
-    fn serve(&mut self) {
-        while let Some((_, &(feed, what))) = self.line.first_key_value() {
-            let Some(loan) = self.loans.get(&(feed, what)).copied() else { return };
+    fn grant_waiting(&mut self) {
+        while let Some((_, &(feed, purpose))) = self.queue.first_key_value() {
+            let Some(loan) = self.loans.get(&(feed, purpose)).copied() else { return };
             if !self.fits(loan.bytes) {
                 return;
             }
-            self.line.pop_first();
-            self.lend(feed, what, loan.bytes);
+            self.queue.pop_first();
+            self.lend(feed, purpose, loan.bytes);
             self.granted.push(feed);
         }
     }
@@ -156,18 +156,18 @@ mod tests {
 
     /// Checks the invariants of the accounting.
     fn audit(reserve: &Reserve) {
-        let lent = reserve.loans.values().filter(|loan| loan.place.is_none());
+        let lent = reserve.loans.values().filter(|loan| loan.position.is_none());
         assert_eq!(lent.map(|loan| loan.bytes).sum::<u64>(), reserve.lent);
         assert!(reserve.lent <= SHARD_RESERVE);
         let mut waiting = 0;
         for (key, loan) in &reserve.loans {
-            if let Some(place) = loan.place {
-                assert_eq!(reserve.line.get(&place), Some(key));
+            if let Some(position) = loan.position {
+                assert_eq!(reserve.queue.get(&position), Some(key));
                 waiting += 1;
             }
         }
-        assert_eq!(waiting, reserve.line.len());
-        if let Some((_, first)) = reserve.line.first_key_value() {
+        assert_eq!(waiting, reserve.queue.len());
+        if let Some((_, first)) = reserve.queue.first_key_value() {
             assert!(!reserve.fits(reserve.loans[first].bytes), "the first waits for nothing");
         }
     }
@@ -241,7 +241,7 @@ mod tests {
         assert!(reserve.borrow_now(FeedId(0), uses[2], MIB));
         assert!(!reserve.borrow_now(FeedId(0), uses[2], MIB), "one look at a time");
         assert_eq!(reserve.lent(), 3 * MIB);
-        uses.iter().for_each(|what| reserve.give_back(FeedId(0), *what));
+        uses.iter().for_each(|purpose| reserve.give_back(FeedId(0), *purpose));
         assert_eq!(reserve.lent(), 0);
     }
 
@@ -258,21 +258,21 @@ mod tests {
             let mut reserve = Reserve::default();
             for _ in 0..400 {
                 let feed = FeedId(rng.u32(0..12));
-                let what = [Use::Question, Use::Look, Use::Watch][rng.usize(0..3)];
+                let purpose = [Use::Question, Use::Look, Use::Watch][rng.usize(0..3)];
                 match rng.u32(0..4) {
-                    0 | 1 if what == Use::Watch => {
-                        reserve.borrow_now(feed, what, rng.u64(1..3 * MIB));
+                    0 | 1 if purpose == Use::Watch => {
+                        reserve.borrow_now(feed, purpose, rng.u64(1..3 * MIB));
                     }
                     0 | 1 => {
-                        reserve.borrow(feed, what, rng.u64(1..=SHARD_RESERVE));
+                        reserve.borrow(feed, purpose, rng.u64(1..=SHARD_RESERVE));
                     }
-                    _ => reserve.give_back(feed, what),
+                    _ => reserve.give_back(feed, purpose),
                 }
                 audit(&reserve);
             }
             for feed in (0..12).map(FeedId) {
-                for what in [Use::Question, Use::Look, Use::Watch] {
-                    reserve.give_back(feed, what);
+                for purpose in [Use::Question, Use::Look, Use::Watch] {
+                    reserve.give_back(feed, purpose);
                 }
             }
             assert_eq!((reserve.lent(), reserve.waiting()), (0, 0), "seed {seed}");

@@ -24,11 +24,11 @@ use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
 /// The state that the feeds of one source share on this shard.
-pub(crate) struct Source {
+pub(crate) struct ShardSource {
     /// Decides when the source's state file is saved.
     pub lane: Lane,
     /// Why the latest save failed.
-    pub problem: Option<SaveError>,
+    pub save_error: Option<SaveError>,
     pub feeds: Vec<FeedId>,
     /// When the latest send of any of its feeds was acked.
     pub acked_at: Option<Millis>,
@@ -46,11 +46,11 @@ pub(crate) struct Source {
     pub carried_routed: Vec<RoutedState>,
 }
 
-impl Source {
-    pub fn new(interval: Duration, generation: u64) -> Source {
-        Source {
+impl ShardSource {
+    pub fn new(interval: Duration, generation: u64) -> ShardSource {
+        ShardSource {
             lane: Lane::new(interval, generation),
-            problem: None,
+            save_error: None,
             feeds: Vec::new(),
             acked_at: None,
             send_limit: SendLimit::default(),
@@ -73,8 +73,9 @@ impl Source {
         budget: &'a mut Budget,
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
-        let Source { lane, acked_at, send_limit, bucket, lookups, read_pool, send_claims, .. } =
-            self;
+        let ShardSource {
+            lane, acked_at, send_limit, bucket, lookups, read_pool, send_claims, ..
+        } = self;
         Ctx {
             now,
             out,
@@ -108,7 +109,8 @@ impl Source {
         let position = |id: &FeedId| Some((*id, feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
         let positions = || self.feeds.iter().filter_map(position).collect();
         let Some(generation) = self.lane.start(now.mono, positions) else { return };
-        let (mut mirrors, mut routed) = (Vec::new(), Vec::new());
+        let mut mirrors = Vec::new();
+        let mut routed = Vec::new();
         for id in &self.feeds {
             if let Some(scheduled) = feeds.scheduled(*id) {
                 scheduled.feed.write_entry(&mut mirrors, &mut routed);
@@ -116,7 +118,9 @@ impl Source {
         }
         mirrors.extend(self.carried.values().cloned());
         routed.extend_from_slice(&self.carried_routed);
-        let (source, saved_at, captures) = (key.clone(), now.wall.0, Vec::new());
+        let source = key.clone();
+        let saved_at = now.wall.0;
+        let captures = Vec::new();
         let state = SourceState { source, shard, generation, saved_at, feeds: mirrors, captures };
         let image = StateFile::new(state, routed).encode();
         out.push(Output::Persist { source: key.clone(), generation, image });
@@ -131,8 +135,9 @@ impl Source {
     }
 
     pub fn carry_entries(&mut self, entries: Vec<FeedState>) {
-        let keyed =
-            |it: FeedState| ((it.upstream.clone(), it.downstream.clone(), it.partition), it);
+        let keyed = |entry: FeedState| {
+            ((entry.upstream.clone(), entry.downstream.clone(), entry.partition), entry)
+        };
         self.carried.extend(entries.into_iter().map(keyed));
     }
 
@@ -159,15 +164,15 @@ impl Source {
         conns: &Conns,
         usage: &Usage,
     ) -> Option<Bottleneck> {
-        let (is_capped, is_growing) =
-            (self.read_pool.is_capped(now), self.read_pool.is_growing(now));
+        let is_capped = self.read_pool.is_capped(now);
+        let is_growing = self.read_pool.is_growing(now);
         let mut sample = Sample { cpu: usage.cpu, is_capped, is_growing, ..Sample::default() };
         for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.awaited()) {
             sample.feeds[awaited as usize] += 1;
         }
         let counters = |side| conns.of_source(key, side).filter_map(|conn| usage.tcp.get(&conn));
-        counters(Side::Upstream).for_each(|it| sample.upstream += *it);
-        counters(Side::Downstream).for_each(|it| sample.downstream += *it);
+        counters(Side::Upstream).for_each(|counted| sample.upstream += *counted);
+        counters(Side::Downstream).for_each(|counted| sample.downstream += *counted);
         let is_link_full = |side| {
             let first = conns.of_source(key, side).next();
             first.is_some_and(|conn| conns.paths.is_link_full(conns.slot(conn).path))
@@ -180,10 +185,10 @@ impl Source {
     /// The condition that status shows for a feed whose own condition is `own`. If the state file
     /// cannot be written, that is shown instead.
     pub fn condition(&self, own: Condition, now: Now) -> Condition {
-        let Some(problem) = &self.problem else {
+        let Some(save_error) = &self.save_error else {
             return own.or_note(reason::SEND_LIMITED, || self.send_limit.detail(now.mono));
         };
-        Condition { since: own.since, ..save_failed(problem, now) }
+        Condition { since: own.since, ..save_failed(save_error, now) }
     }
 }
 

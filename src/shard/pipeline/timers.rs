@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use super::feeds::{Feeds, Scheduled};
+use super::feeds::{Feeds, ScheduledFeed};
 use crate::batch::FeedId;
 use crate::shard::event::Wake;
 use crate::time::Millis;
@@ -14,7 +14,7 @@ pub(super) struct Timers(BinaryHeap<Reverse<(Millis, FeedId)>>);
 impl Timers {
     /// Schedules a turn for the feed at `wake`, but at least a millisecond from now. Does nothing
     /// if an earlier turn is already scheduled.
-    pub fn set(&mut self, now: Millis, id: FeedId, feed: &mut Scheduled, wake: Wake) {
+    pub fn set(&mut self, now: Millis, id: FeedId, feed: &mut ScheduledFeed, wake: Wake) {
         let at = wake.unwrap_or(Millis::NEVER).max(Millis(now.0 + 1));
         if at < feed.timer.unwrap_or(Millis::NEVER) {
             feed.timer = Some(at);

@@ -11,7 +11,7 @@ use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::pacing::PacedTransfer;
 use crate::shard::cluster::leader_cache::LeaderCache;
-use crate::shard::cluster::node_conns::{NodeConns, Wanted};
+use crate::shard::cluster::node_conns::{ConnChoice, NodeConns};
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure};
 use crate::shard::pipeline::conns::TOPIC_REPLY;
@@ -141,8 +141,8 @@ impl Sender {
                 Token::Ensure(_) => TOPIC_REPLY,
             };
             let wanted = match next.suspect {
-                true => Wanted::Suspect,
-                false => Wanted::Plain { most: self.sizing.connections() },
+                true => ConnChoice::Suspect,
+                false => ConnChoice::Plain { most: self.sizing.connections() },
             };
             let conn = self
                 .leader(ctx, producer, &next)

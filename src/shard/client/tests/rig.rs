@@ -15,7 +15,7 @@ use crate::iggy_wire::{PollFrom, Reply, Request, SendTo};
 use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
 use crate::loopback::{Fault, Scope, ServerVersion, Times};
 use crate::shard::client::{
-    Body, Client, ClientOptions, Memory, Output, SocketId, handshake_header,
+    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, Waited};
@@ -50,7 +50,7 @@ pub struct Rig {
     /// The answers to waits.
     pub waited: Vec<Waited>,
     client: Option<Client>,
-    memory: Memory,
+    session_cache: SessionCache,
     rng: fastrand::Rng,
     sockets: BTreeMap<SocketId, Socket>,
     /// Replies by their time of arrival and their order, each with its transport.
@@ -87,7 +87,7 @@ impl Rig {
             events: VecDeque::new(),
             waited: Vec::new(),
             client: None,
-            memory: Memory::default(),
+            session_cache: SessionCache::default(),
             rng: fastrand::Rng::with_seed(1),
             sockets: BTreeMap::new(),
             arriving: BTreeMap::new(),
@@ -112,7 +112,7 @@ impl Rig {
             conn: ConnId(0),
             cluster: Arc::new(self.plan.clone()),
             node: None,
-            memory: self.memory.clone(),
+            session_cache: self.session_cache.clone(),
             entropy: Box::new(move |bytes| rng.fill(bytes)),
         }));
         match self.next() {
@@ -129,7 +129,7 @@ impl Rig {
     pub fn start(&mut self, request: &Request, limit: u32) -> Ticket {
         self.counter += 1;
         let (ticket, now) = (Ticket(self.counter), self.now);
-        self.client().request(now, (ticket, request), limit, TIMEOUT);
+        self.client().request(now, ticket, request, limit, TIMEOUT);
         ticket
     }
 
@@ -231,10 +231,10 @@ impl Rig {
         }
     }
 
-    fn perform(&mut self, output: Output) {
+    fn perform(&mut self, output: ClientOutput) {
         let now = self.now;
         match output {
-            Output::Open { socket, address } => {
+            ClientOutput::Open { socket, address } => {
                 let Some(&node) = self.listeners.get(&*address) else {
                     return self.client().handle_closed(now, socket, unreachable(&address));
                 };
@@ -248,19 +248,19 @@ impl Rig {
                 }
             }
             // Later frames wait behind the first.
-            Output::Write { .. } if self.is_clogged && !self.has_room => {}
-            Output::Write { socket, number, .. } if self.is_clogged => {
+            ClientOutput::Write { .. } if self.is_clogged && !self.has_room => {}
+            ClientOutput::Write { socket, number, .. } if self.is_clogged => {
                 self.has_room = false;
                 self.client().handle_written(now, socket, number, false);
             }
-            Output::Write { socket, number, frame } => {
+            ClientOutput::Write { socket, number, frame } => {
                 self.client().handle_written(now, socket, number, true);
                 let bytes = self.submit(socket, &frame);
                 self.written.push(bytes);
             }
-            Output::Reset { socket } => self.end(socket, ConnFailure::Closed),
-            Output::Event(event) => self.events.push_back(event),
-            Output::ConnEvent(ConnEvent::Waited(_, waited)) => self.waited.push(waited),
+            ClientOutput::Reset { socket } => self.end(socket, ConnFailure::Closed),
+            ClientOutput::Event(event) => self.events.push_back(event),
+            ClientOutput::ConnEvent(ConnEvent::Waited(_, waited)) => self.waited.push(waited),
             _ => {}
         }
     }
@@ -295,7 +295,9 @@ impl Rig {
         let header: HeaderBytes = frame.try_into().expect("a header");
         let (client, now) = (self.client.as_mut().expect("a client"), self.now);
         if socket.give_up_at.is_none() {
-            if let Body::Read(_) | Body::Start { .. } = client.handle_header(now, id, &header) {
+            if let BodyAction::Read(_) | BodyAction::Start { .. } =
+                client.handle_header(now, id, &header)
+            {
                 client.handle_body(now, id, body);
             }
             return;

@@ -41,7 +41,7 @@ const ERRNOS: [(&str, i32); 6] = [
 
 /// Injected faults, shared by all shards. The default has none and costs one comparison.
 #[derive(Clone, Debug, Default)]
-pub struct FileFaults(Option<Arc<Plan>>);
+pub struct FileFaults(Option<Arc<FaultPlan>>);
 
 /// A fault rule that fails to parse.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,23 +57,23 @@ pub struct FaultRuleError {
 
 /// The injected behaviour of one operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Verdict {
+pub(super) enum InjectedFault {
     Perform,
     Fail(i32),
     Short(usize),
 }
 
 #[derive(Debug)]
-struct Plan {
+struct FaultPlan {
     log: Option<PathBuf>,
     /// Locked by test runs only.
-    rules: Mutex<Vec<Rule>>,
+    rules: Mutex<Vec<FaultRule>>,
 }
 
 #[derive(Clone, Debug)]
-struct Rule {
+struct FaultRule {
     step: String,
-    action: Action,
+    action: FaultAction,
     skip: u64,
     times: u64,
     while_exists: Option<PathBuf>,
@@ -81,7 +81,7 @@ struct Rule {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Action {
+enum FaultAction {
     Fail(i32),
     Pause(Duration),
     Short(usize),
@@ -106,10 +106,10 @@ impl FileFaults {
         for rule in rules.split(';').map(str::trim).filter(|rule| !rule.is_empty()) {
             match rule.strip_prefix("log=") {
                 Some(path) => log = Some(path.into()),
-                None => parsed.push(Rule::parse(rule)?),
+                None => parsed.push(FaultRule::parse(rule)?),
             }
         }
-        Ok(FileFaults(Some(Arc::new(Plan { log, rules: Mutex::new(parsed) }))))
+        Ok(FileFaults(Some(Arc::new(FaultPlan { log, rules: Mutex::new(parsed) }))))
     }
 
     /// Whether any rule or log is set. The daemon logs this when it starts.
@@ -118,30 +118,30 @@ impl FileFaults {
     }
 
     /// The delay and the fault to apply before `step` of the save of `file`.
-    pub(super) fn before(&self, step: &str, file: &Path) -> (Option<Duration>, Verdict) {
-        let Some(plan) = &self.0 else { return (None, Verdict::Perform) };
-        let (mut pause, mut verdict) = (None::<Duration>, Verdict::Perform);
+    pub(super) fn before(&self, step: &str, file: &Path) -> (Option<Duration>, InjectedFault) {
+        let Some(plan) = &self.0 else { return (None, InjectedFault::Perform) };
+        let (mut pause, mut fault) = (None::<Duration>, InjectedFault::Perform);
         for rule in plan.rules.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
             if !rule.applies(step, file) {
                 continue;
             }
             match rule.action {
-                Action::Pause(time) => pause = Some(pause.unwrap_or_default() + time),
-                Action::Fail(errno) => verdict = Verdict::Fail(errno),
-                Action::Short(bytes) => verdict = Verdict::Short(bytes),
+                FaultAction::Pause(time) => pause = Some(pause.unwrap_or_default() + time),
+                FaultAction::Fail(errno) => fault = InjectedFault::Fail(errno),
+                FaultAction::Short(bytes) => fault = InjectedFault::Short(bytes),
             }
         }
         if let Some(pause) = pause {
             plan.append(step, file, &format!("pause {}", pause.as_millis()));
         }
-        (pause, verdict)
+        (pause, fault)
     }
 
     /// The error to inject in place of a step of a pause marker.
     pub(crate) fn errno(&self, step: &str, marker: &Path) -> Option<i32> {
         match self.before(step, marker).1 {
-            Verdict::Fail(errno) => Some(errno),
-            Verdict::Perform | Verdict::Short(_) => None,
+            InjectedFault::Fail(errno) => Some(errno),
+            InjectedFault::Perform | InjectedFault::Short(_) => None,
         }
     }
 
@@ -156,7 +156,7 @@ impl FileFaults {
     }
 }
 
-impl Plan {
+impl FaultPlan {
     fn append(&self, step: &str, file: &Path, what: &str) {
         let Some(log) = &self.log else { return };
         let name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -172,8 +172,8 @@ impl Plan {
     }
 }
 
-impl Rule {
-    fn parse(text: &str) -> Result<Rule, FaultRuleError> {
+impl FaultRule {
+    fn parse(text: &str) -> Result<FaultRule, FaultRuleError> {
         let refuse = |part: &str, expected| {
             Err(FaultRuleError { rule: text.to_owned(), part: part.to_owned(), expected })
         };
@@ -183,10 +183,10 @@ impl Rule {
             return refuse(step, "log=PATH or a step of a save or a marker");
         }
         let action = parts.next().unwrap_or_default();
-        let Some(parsed) = Action::parse(action) else {
+        let Some(parsed) = FaultAction::parse(action) else {
             return refuse(action, "an error name, pause=MS or short=BYTES");
         };
-        let mut rule = Rule {
+        let mut rule = FaultRule {
             step: step.to_owned(),
             action: parsed,
             skip: 0,
@@ -228,15 +228,15 @@ impl Rule {
     }
 }
 
-impl Action {
-    fn parse(text: &str) -> Option<Action> {
+impl FaultAction {
+    fn parse(text: &str) -> Option<FaultAction> {
         if let Some((_, errno)) = ERRNOS.iter().find(|(name, _)| *name == text) {
-            return Some(Action::Fail(*errno));
+            return Some(FaultAction::Fail(*errno));
         }
         let (key, value) = text.split_once('=')?;
         match key {
-            "pause" => value.parse().ok().map(|ms| Action::Pause(Duration::from_millis(ms))),
-            "short" => value.parse().ok().map(Action::Short),
+            "pause" => value.parse().ok().map(|ms| FaultAction::Pause(Duration::from_millis(ms))),
+            "short" => value.parse().ok().map(FaultAction::Short),
             _ => None,
         }
     }
@@ -248,14 +248,14 @@ mod tests {
 
     const FILE: &str = "/state/orders.0.state";
 
-    fn verdicts(rules: &str, step: &str, n: usize) -> Vec<Verdict> {
+    fn verdicts(rules: &str, step: &str, n: usize) -> Vec<InjectedFault> {
         let faults = FileFaults::parse(rules).unwrap();
         (0..n).map(|_| faults.before(step, Path::new(FILE)).1).collect()
     }
 
     #[test]
     fn a_rule_counts_skips_and_times() {
-        use Verdict::{Fail, Perform, Short};
+        use InjectedFault::{Fail, Perform, Short};
         let eio = Fail(libc::EIO);
         assert_eq!(verdicts("sync:eio:times=1", "sync", 3), [eio, Perform, Perform]);
         assert_eq!(verdicts("sync:eio:skip=1:times=1", "sync", 3), [Perform, eio, Perform]);
@@ -271,12 +271,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let flag = dir.path().join("flag");
         let faults = FileFaults::parse(&format!("any:enospc:while={}", flag.display())).unwrap();
-        let verdict = || faults.before("write", Path::new(FILE)).1;
-        assert_eq!(verdict(), Verdict::Perform);
+        let fault = || faults.before("write", Path::new(FILE)).1;
+        assert_eq!(fault(), InjectedFault::Perform);
         fs::write(&flag, b"").unwrap();
-        assert_eq!(verdict(), Verdict::Fail(libc::ENOSPC));
+        assert_eq!(fault(), InjectedFault::Fail(libc::ENOSPC));
         fs::remove_file(&flag).unwrap();
-        assert_eq!(verdict(), Verdict::Perform);
+        assert_eq!(fault(), InjectedFault::Perform);
     }
 
     #[test]
@@ -299,6 +299,6 @@ mod tests {
     fn without_rules_nothing_happens() {
         let faults = FileFaults::default();
         assert!(!faults.active());
-        assert_eq!(faults.before("sync", Path::new(FILE)), (None, Verdict::Perform));
+        assert_eq!(faults.before("sync", Path::new(FILE)), (None, InjectedFault::Perform));
     }
 }

@@ -14,7 +14,7 @@ use crate::config::ClusterPlan;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
-use crate::shard::client::Memory;
+use crate::shard::client::SessionCache;
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
@@ -58,13 +58,13 @@ impl Session {
         cluster: Arc<ClusterPlan>,
         node: Option<Arc<str>>,
         resolver: Rc<Resolver>,
-        memory: Memory,
+        session_cache: SessionCache,
     ) -> Rc<Session> {
         let events = Rc::<EventQueue>::default();
         let request_timeout = cluster.request_timeout;
         let dial = Dial { conn: ConnId(0), cluster, node, events: events.clone(), resolver };
         let session = Rc::new(Session {
-            conn: Conn::reopen(dial, memory),
+            conn: Conn::reopen(dial, session_cache),
             request_timeout,
             phase: watch::Sender::new(SessionPhase::Dialling),
             is_usable: Cell::new(false),

@@ -27,9 +27,9 @@ use crate::shard::driver::tls::Session;
 use crate::shard::event::{Input, PgCommand, PgConnError, PgConnId, PgEvent};
 
 /// The most bytes that may be queued for a server that does not read.
-const MOST_UNSENT: usize = 4 << 20;
+const MAX_UNSENT_BYTES: usize = 4 << 20;
 /// How long the watchdog sleeps when there is nothing to watch.
-const FAR: Duration = Duration::from_secs(3600);
+const IDLE_WATCHDOG_SLEEP: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
 pub struct PgDial {
@@ -48,28 +48,28 @@ pub struct PgDial {
 /// A connection, from its dial to its [`PgEvent::Down`]. A clone is another handle to it.
 #[derive(Clone)]
 pub struct PgConn {
-    shared: Rc<Shared>,
+    shared: Rc<PgConnState>,
 }
 
 /// The state that a [`PgConn`] shares with its task, which runs on the same thread.
-pub(super) struct Shared {
+pub(super) struct PgConnState {
     pub(super) dial: PgDial,
     /// The TLS session, once the server has agreed to use TLS.
     pub(super) tls: RefCell<Option<Session>>,
     /// How long the reader may let rows accumulate in the socket, as the latest grant allows.
     pub(super) linger: Cell<Duration>,
     pub(super) task: ConnTask<PgConnError>,
-    state: RefCell<State>,
+    state: RefCell<ProtocolState>,
 }
 
 /// The protocol phase, which decides how the server's messages are read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
+enum ProtocolPhase {
     /// The login is in progress.
     #[default]
     Starting,
     /// The server answers queries.
-    Asking,
+    Querying,
     /// A named portal is running. Its rows are read as grants allow, and the end of the query
     /// follows.
     Fetching,
@@ -83,21 +83,21 @@ enum Phase {
 /// What the source allows the reader to take from the socket next: one chunk of at most `most`
 /// bytes or one message of at most `largest`, or the next message in order to skip it.
 #[derive(Clone, Copy)]
-enum Grant {
+enum ReadGrant {
     Read { most: u32, largest: u32 },
     Skip,
 }
 
 #[derive(Default)]
-struct State {
-    phase: Phase,
+struct ProtocolState {
+    phase: ProtocolPhase,
     /// The unanswered queries, including the one that started the copy.
     unanswered: usize,
     answered: u64,
     collector: Collector,
     /// The number of notices since the last other event. Those beyond [`MOST_NOTICES`] are dropped.
     notices: usize,
-    grant: Option<Grant>,
+    grant: Option<ReadGrant>,
     unsent: Vec<u8>,
     is_writing: bool,
     /// Whether CopyDone was sent.
@@ -108,7 +108,7 @@ struct State {
 }
 
 /// What the reader needs before it can process the next message.
-pub(super) enum Wants {
+pub(super) enum ReaderNeeds {
     /// More bytes from the socket, to complete a message of this size.
     Bytes(usize),
     /// The source's permission to take more, which is a [`PgCommand::Read`] or a
@@ -120,7 +120,7 @@ impl PgConn {
     /// Starts to connect and to log in. The result arrives as an event.
     pub fn open(dial: PgDial) -> PgConn {
         let (tls, linger, state) = Default::default();
-        let shared = Rc::new(Shared { dial, tls, linger, task: ConnTask::new(), state });
+        let shared = Rc::new(PgConnState { dial, tls, linger, task: ConnTask::new(), state });
         monoio::spawn(run(shared.clone()));
         PgConn { shared }
     }
@@ -134,7 +134,7 @@ impl PgConn {
                 self.shared.linger.set(patience);
                 self.read(most, largest);
             }
-            PgCommand::Skip => self.grant(Grant::Skip),
+            PgCommand::Skip => self.grant(ReadGrant::Skip),
             PgCommand::Write(bytes) => self.write(&bytes),
             PgCommand::Watch(silence) => self.watch(silence),
             PgCommand::Close => self.close(),
@@ -144,7 +144,7 @@ impl PgConn {
     /// See [`PgCommand::Query`].
     pub fn query(&self, sql: &str) {
         let mut state = self.shared.state.borrow_mut();
-        if state.phase != Phase::Asking {
+        if state.phase != ProtocolPhase::Querying {
             drop(state);
             let why = "a query was issued during COPY or before the login".to_owned();
             return self.shared.fail(PgConnError::Protocol(why));
@@ -156,10 +156,10 @@ impl PgConn {
 
     /// See [`PgCommand::Read`].
     pub fn read(&self, most: u32, largest: u32) {
-        self.grant(Grant::Read { most, largest });
+        self.grant(ReadGrant::Read { most, largest });
     }
 
-    fn grant(&self, grant: Grant) {
+    fn grant(&self, grant: ReadGrant) {
         self.shared.state.borrow_mut().grant = Some(grant);
         self.shared.task.wake();
     }
@@ -170,8 +170,12 @@ impl PgConn {
         for message in Messages::new(bytes) {
             match (message, state.phase) {
                 ((b'c', _), _) => state.sent_copy_done = true,
-                ((b'E', [1..=u8::MAX, ..]), Phase::Asking) => state.phase = Phase::Fetching,
-                ((b'S', _), Phase::Asking | Phase::Fetching) => state.unanswered += 1,
+                ((b'E', [1..=u8::MAX, ..]), ProtocolPhase::Querying) => {
+                    state.phase = ProtocolPhase::Fetching
+                }
+                ((b'S', _), ProtocolPhase::Querying | ProtocolPhase::Fetching) => {
+                    state.unanswered += 1
+                }
                 _ => {}
             }
         }
@@ -191,10 +195,10 @@ impl PgConn {
     }
 }
 
-async fn run(shared: Rc<Shared>) {
+async fn run(shared: Rc<PgConnState>) {
     let cause = match login::establish(&shared).await {
         Ok(login::Established { stream, intake, info, loopback_tcp }) => {
-            shared.state.borrow_mut().phase = Phase::Asking;
+            shared.state.borrow_mut().phase = ProtocolPhase::Querying;
             shared.push(PgEvent::Up(Box::new(info)));
             traffic::run(&shared, stream, intake, Coalescer::new(loopback_tcp)).await;
             shared.task.cause().unwrap_or_else(|| PgConnError::Lost("ended without a cause".into()))
@@ -205,7 +209,7 @@ async fn run(shared: Rc<Shared>) {
     shared.push(PgEvent::Down(cause));
 }
 
-impl Shared {
+impl PgConnState {
     /// Ends the connection with this cause, unless it is already ending for another one.
     pub(super) fn fail(&self, cause: PgConnError) {
         // A second reset could drop the Terminate message that `close` has just sent.
@@ -239,13 +243,13 @@ impl Shared {
     }
 
     pub(super) fn is_copying(&self) -> bool {
-        self.state.borrow().phase == Phase::Copying
+        self.state.borrow().phase == ProtocolPhase::Copying
     }
 
     /// The number of the query whose rows are read against grants, if there is one.
     pub(super) fn fetching(&self) -> Option<u64> {
         let state = self.state.borrow();
-        (state.phase == Phase::Fetching).then_some(state.answered)
+        (state.phase == ProtocolPhase::Fetching).then_some(state.answered)
     }
 
     pub(super) fn has_grant(&self) -> bool {
@@ -259,7 +263,7 @@ impl Shared {
 
     /// When to check next whether the server has been silent for too long.
     pub(super) fn watch_at(&self) -> Instant {
-        self.overdue_at().unwrap_or_else(|| Instant::now() + FAR)
+        self.overdue_at().unwrap_or_else(|| Instant::now() + IDLE_WATCHDOG_SLEEP)
     }
 
     /// Ends a connection that is silent for too long.
@@ -271,29 +275,35 @@ impl Shared {
     }
 
     /// Processes the buffered messages, as far as grants allow.
-    pub(super) fn handle_input(&self, intake: &mut Intake) -> Result<Wants, PgConnError> {
+    pub(super) fn handle_input(&self, intake: &mut Intake) -> Result<ReaderNeeds, PgConnError> {
         loop {
             let (phase, grant) = {
                 let state = self.state.borrow();
                 (state.phase, state.grant)
             };
             let front = match (phase, grant) {
-                (Phase::Copying | Phase::Fetching, None) => return Ok(Wants::Grant),
-                (Phase::Copying, Some(Grant::Read { most, largest })) => {
+                (ProtocolPhase::Copying | ProtocolPhase::Fetching, None) => {
+                    return Ok(ReaderNeeds::Grant);
+                }
+                (ProtocolPhase::Copying, Some(ReadGrant::Read { most, largest })) => {
                     intake.chunk(most, largest)
                 }
-                (Phase::Fetching, Some(Grant::Read { most, largest })) => {
+                (ProtocolPhase::Fetching, Some(ReadGrant::Read { most, largest })) => {
                     intake.rows(most, largest)
                 }
-                (Phase::Copying | Phase::Fetching, Some(Grant::Skip)) => intake.skip(),
+                (ProtocolPhase::Copying | ProtocolPhase::Fetching, Some(ReadGrant::Skip)) => {
+                    intake.skip()
+                }
                 _ => intake.message(u32::try_from(MOST_ANSWER_BYTES).unwrap_or(u32::MAX)),
             };
             match front.map_err(|error| PgConnError::Protocol(error.to_string()))? {
-                Front::Cut(need) => return Ok(Wants::Bytes(need)),
-                Front::Chunk(bytes) => self.granted(PgEvent::Chunk(bytes)),
-                Front::Skipped(size, head) => self.granted(PgEvent::Skipped { size, head }),
-                Front::TooLarge(size) if matches!(phase, Phase::Copying | Phase::Fetching) => {
-                    self.granted(PgEvent::TooLarge { size });
+                Front::Cut(need) => return Ok(ReaderNeeds::Bytes(need)),
+                Front::Chunk(bytes) => self.complete_grant(PgEvent::Chunk(bytes)),
+                Front::Skipped(size, head) => self.complete_grant(PgEvent::Skipped { size, head }),
+                Front::TooLarge(size)
+                    if matches!(phase, ProtocolPhase::Copying | ProtocolPhase::Fetching) =>
+                {
+                    self.complete_grant(PgEvent::TooLarge { size });
                 }
                 Front::TooLarge(size) => {
                     return Err(PgConnError::Protocol(format!("message of {size} bytes")));
@@ -303,7 +313,7 @@ impl Shared {
         }
     }
 
-    fn granted(&self, event: PgEvent) {
+    fn complete_grant(&self, event: PgEvent) {
         let mut state = self.state.borrow_mut();
         state.grant = None;
         state.notices = 0;
@@ -311,7 +321,7 @@ impl Shared {
         self.push(event);
     }
 
-    fn message(&self, phase: Phase, tag: u8, body: &Bytes) -> Result<(), PgConnError> {
+    fn message(&self, phase: ProtocolPhase, tag: u8, body: &Bytes) -> Result<(), PgConnError> {
         let wire = |error: crate::pg_wire::PgWireError| PgConnError::Protocol(error.to_string());
         match tag {
             b'N' => {
@@ -331,36 +341,36 @@ impl Shared {
                     return Err(PgConnError::Ended(error));
                 }
             }
-            b'd' if phase == Phase::CopyOver => return Ok(()),
+            b'd' if phase == ProtocolPhase::CopyOver => return Ok(()),
             _ => {}
         }
-        if phase == Phase::Copying && matches!(tag, b'c' | b'E') {
-            self.copy_over(tag == b'c');
+        if phase == ProtocolPhase::Copying && matches!(tag, b'c' | b'E') {
+            self.handle_copy_end(tag == b'c');
         }
         let end = self.state.borrow_mut().collector.push(tag, body).map_err(wire)?;
-        end.map_or(Ok(()), |end| self.ended(end))
+        end.map_or(Ok(()), |end| self.handle_query_end(end))
     }
 
     /// Handles the end of COPY. If the server ended it with CopyDone, we must answer with our own.
     /// After an error it ignores what we send.
-    fn copy_over(&self, wants_ours: bool) {
+    fn handle_copy_end(&self, got_copy_done: bool) {
         let mut state = self.state.borrow_mut();
-        state.phase = Phase::CopyOver;
+        state.phase = ProtocolPhase::CopyOver;
         state.grant = None;
-        let must_answer = wants_ours && !state.sent_copy_done;
+        let must_answer = got_copy_done && !state.sent_copy_done;
         drop(state);
         if must_answer {
             self.enqueue(&replication::copy_done());
         }
     }
 
-    fn ended(&self, end: QueryEnd) -> Result<(), PgConnError> {
+    fn handle_query_end(&self, end: QueryEnd) -> Result<(), PgConnError> {
         let mut state = self.state.borrow_mut();
         if state.unanswered == 0 {
             return Err(PgConnError::Protocol("a query result without a pending query".into()));
         }
         if end == QueryEnd::CopyBoth {
-            state.phase = Phase::Copying;
+            state.phase = ProtocolPhase::Copying;
             state.sent_copy_done = false;
             drop(state);
             self.push(PgEvent::CopyStarted);
@@ -369,11 +379,11 @@ impl Shared {
         state.unanswered -= 1;
         state.answered += 1;
         state.notices = 0;
-        let phase = std::mem::replace(&mut state.phase, Phase::Asking);
-        if phase == Phase::Fetching {
+        let phase = std::mem::replace(&mut state.phase, ProtocolPhase::Querying);
+        if phase == ProtocolPhase::Fetching {
             state.grant = None;
         }
-        let was_copying = !matches!(phase, Phase::Asking | Phase::Fetching);
+        let was_copying = !matches!(phase, ProtocolPhase::Querying | ProtocolPhase::Fetching);
         drop(state);
         self.push(match (was_copying, end) {
             (true, QueryEnd::Failed(error)) => PgEvent::CopyEnded(Some(error)),
@@ -391,7 +401,7 @@ impl Shared {
         }
         self.task.set_cause(PgConnError::Closed);
         let mut state = self.state.borrow_mut();
-        let can_write = state.phase != Phase::Starting && !state.is_writing;
+        let can_write = state.phase != ProtocolPhase::Starting && !state.is_writing;
         state.unsent.extend_from_slice(&replication::terminate());
         drop(state);
         if let Some(fd) = self.task.fd() {
@@ -413,7 +423,7 @@ impl Shared {
     fn enqueue(&self, bytes: &[u8]) {
         let mut state = self.state.borrow_mut();
         state.unsent.extend_from_slice(bytes);
-        let is_stuck = state.unsent.len() > MOST_UNSENT && state.is_writing;
+        let is_stuck = state.unsent.len() > MAX_UNSENT_BYTES && state.is_writing;
         drop(state);
         if is_stuck {
             self.fail(PgConnError::Lost("the server does not read what it is sent".into()));
@@ -428,7 +438,7 @@ impl Shared {
     /// The time at which a server that sends nothing during COPY counts as lost.
     fn overdue_at(&self) -> Option<Instant> {
         let state = self.state.borrow();
-        if state.phase != Phase::Copying || self.task.is_ending() {
+        if state.phase != ProtocolPhase::Copying || self.task.is_ending() {
             return None;
         }
         Some(state.waiting_since? + state.silence?)

@@ -21,12 +21,12 @@ pub const LEAST_ROOM: usize = 64 * 1024;
 /// later would copy the whole message.
 const SLACK: usize = BUFFER + LEAST_ROOM;
 /// The size limit of messages other than CopyData during a copy.
-const LARGEST_REMARK: u32 = 1 << 20;
+const MAX_OTHER_MESSAGE: u32 = 1 << 20;
 /// How many bytes at the start of a skipped message are kept. They suffice to name its schema and
 /// table.
-const HEAD: usize = 1024;
+const SKIPPED_HEAD_LEN: usize = 1024;
 /// The tag of a CopyData message.
-const DATA: u8 = b'd';
+const COPY_DATA_TAG: u8 = b'd';
 
 /// The received bytes that are not consumed yet.
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub struct Intake {
     /// The size of the buffer's allocation, including the chunks that share it.
     allocated: usize,
     /// The remaining bytes of a message that is being skipped.
-    unwanted: usize,
+    bytes_to_skip: usize,
 }
 
 /// The content at the front of the buffer.
@@ -69,21 +69,26 @@ impl Intake {
     /// Takes consecutive CopyData messages of at most `most` bytes together, or a single one of at
     /// most `largest`. A message of another type is returned by itself.
     pub fn chunk(&mut self, most: u32, largest: u32) -> Result<Front, PgWireError> {
-        self.run_of(|tag| tag == DATA, most, largest)
+        self.take_consecutive(|tag| tag == COPY_DATA_TAG, most, largest)
     }
 
     /// Like [`Intake::chunk`], for the RowDescription and DataRow messages of a query result.
     pub fn rows(&mut self, most: u32, largest: u32) -> Result<Front, PgWireError> {
-        self.run_of(|tag| matches!(tag, data_row::ROW | data_row::DESCRIPTION), most, largest)
+        self.take_consecutive(
+            |tag| matches!(tag, data_row::ROW | data_row::DESCRIPTION),
+            most,
+            largest,
+        )
     }
 
-    fn run_of(
+    fn take_consecutive(
         &mut self,
         is_data: impl Fn(u8) -> bool,
         most: u32,
         largest: u32,
     ) -> Result<Front, PgWireError> {
-        let (most, largest) = (wide(most), wide(largest));
+        let most = wide(most);
+        let largest = wide(largest);
         let mut end = 0_usize;
         loop {
             let size = match self.size_at(end) {
@@ -95,8 +100,9 @@ impl Intake {
             let tag = self.buffer.get(end).copied().unwrap_or_default();
             let is_data = is_data(tag);
             if end == 0 && !is_data {
-                if size > wide(LARGEST_REMARK) {
-                    let (size, largest) = (u64::from(narrow(size)), LARGEST_REMARK);
+                if size > wide(MAX_OTHER_MESSAGE) {
+                    let size = u64::from(narrow(size));
+                    let largest = MAX_OTHER_MESSAGE;
                     return Err(PgWireError::TooLarge { tag, size, largest });
                 }
                 return Ok(self.take_message(size));
@@ -104,12 +110,12 @@ impl Intake {
             if end == 0 && size > largest {
                 return Ok(Front::TooLarge(narrow(size)));
             }
-            let behind = end.saturating_add(size);
-            let fits = behind <= most && size <= largest || end == 0;
-            if !is_data || !fits || behind > self.buffer.len() {
+            let new_end = end.saturating_add(size);
+            let fits = new_end <= most && size <= largest || end == 0;
+            if !is_data || !fits || new_end > self.buffer.len() {
                 break;
             }
-            end = behind;
+            end = new_end;
         }
         if end == 0 {
             return Ok(Front::Cut(self.size_at(0)?.unwrap_or(HEADER)));
@@ -123,11 +129,11 @@ impl Intake {
             Ok(size) => size,
             Err(cut) => return Ok(cut),
         };
-        let kept = size.min(HEAD);
+        let kept = size.min(SKIPPED_HEAD_LEN);
         let Some(head) = self.buffer.get(HEADER..kept) else { return Ok(Front::Cut(kept)) };
         let head = Bytes::copy_from_slice(head);
-        self.unwanted = size;
-        self.drop_unwanted();
+        self.bytes_to_skip = size;
+        self.drop_skipped_bytes();
         Ok(Front::Skipped(narrow(size), head))
     }
 
@@ -159,7 +165,7 @@ impl Intake {
             let capacity = (need + slack).max(filled + LEAST_ROOM).max(BUFFER);
             // The memory is reused if no chunk shares it.
             if !self.buffer.try_reclaim(capacity - filled) {
-                self.renew(capacity);
+                self.reallocate(capacity);
             }
         }
         std::mem::take(&mut self.buffer)
@@ -168,23 +174,23 @@ impl Intake {
     /// Takes the buffer back.
     pub fn put_back(&mut self, buffer: BytesMut) {
         self.buffer = buffer;
-        self.drop_unwanted();
+        self.drop_skipped_bytes();
     }
 
     /// Appends decrypted bytes, with room for a message of `need` bytes in front.
     pub fn append(&mut self, bytes: &[u8], need: usize) {
-        let behind = self.buffer.len() + bytes.len();
-        if self.buffer.capacity() < behind {
-            self.buffer = self.lend(need.max(behind));
+        let new_end = self.buffer.len() + bytes.len();
+        if self.buffer.capacity() < new_end {
+            self.buffer = self.lend(need.max(new_end));
         }
         self.buffer.extend_from_slice(bytes);
-        self.drop_unwanted();
+        self.drop_skipped_bytes();
     }
 
-    fn drop_unwanted(&mut self) {
-        let here = self.unwanted.min(self.buffer.len());
+    fn drop_skipped_bytes(&mut self) {
+        let here = self.bytes_to_skip.min(self.buffer.len());
         self.buffer.advance(here);
-        self.unwanted -= here;
+        self.bytes_to_skip -= here;
     }
 
     /// Takes the first `len` bytes. If the buffer had grown for a large message, a new one of the
@@ -193,13 +199,13 @@ impl Intake {
     fn split(&mut self, len: usize) -> Bytes {
         let front = self.buffer.split_to(len).freeze();
         if self.allocated > 2 * BUFFER + SLACK {
-            self.renew(self.buffer.len().max(BUFFER));
+            self.reallocate(self.buffer.len().max(BUFFER));
         }
         front
     }
 
     /// Moves the content to a new buffer.
-    fn renew(&mut self, capacity: usize) {
+    fn reallocate(&mut self, capacity: usize) {
         let mut fresh = BytesMut::with_capacity(capacity);
         fresh.extend_from_slice(&self.buffer);
         self.buffer = fresh;
@@ -273,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_message_that_is_passed_over_takes_no_memory_however_it_arrives() {
-        let bytes = [message(DATA, 4 * BUFFER), message(DATA, 9)].concat();
+        let bytes = [message(COPY_DATA_TAG, 4 * BUFFER), message(COPY_DATA_TAG, 9)].concat();
         for (step, is_decrypted) in [(3, false), (3, true), (50_000, false), (50_000, true)] {
             let (mut intake, mut skipped) = (Intake::default(), None);
             for piece in bytes.chunks(step) {
@@ -286,9 +292,12 @@ mod tests {
                 }
                 assert!(intake.allocated <= BUFFER);
             }
-            let head = vec![DATA; HEAD - HEADER].into();
+            let head = vec![COPY_DATA_TAG; SKIPPED_HEAD_LEN - HEADER].into();
             assert_eq!(skipped, Some(Front::Skipped(narrow(HEADER + 4 * BUFFER), head)));
-            assert_eq!(intake.chunk(99, 99).unwrap(), Front::Chunk(message(DATA, 9).into()));
+            assert_eq!(
+                intake.chunk(99, 99).unwrap(),
+                Front::Chunk(message(COPY_DATA_TAG, 9).into())
+            );
         }
     }
 

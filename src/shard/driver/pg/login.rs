@@ -10,10 +10,10 @@ use std::os::fd::AsRawFd;
 use monoio::io::AsyncWriteRentExt;
 use monoio::net::TcpStream;
 
-use super::conn::Shared;
+use super::conn::PgConnState;
 use super::intake::{Front, Intake};
 use super::settings;
-use super::traffic::{ReadError, Source};
+use super::traffic::{ReadError, SocketReader};
 use super::transport;
 use crate::config::postgres::ChannelBinding;
 use crate::config::{PostgresHost, SystemSecrets};
@@ -39,7 +39,7 @@ pub(super) struct Established {
 }
 
 /// Tries the plan's hosts.
-pub(super) async fn establish(shared: &Shared) -> Result<Established, PgConnError> {
+pub(super) async fn establish(shared: &PgConnState) -> Result<Established, PgConnError> {
     let mut last = PgConnError::Dial { address: "nothing".into(), why: "no host".into() };
     for index in 0..shared.dial.plan.hosts.len() {
         match try_host(shared, index).await {
@@ -52,7 +52,7 @@ pub(super) async fn establish(shared: &Shared) -> Result<Established, PgConnErro
     Err(shared.task.cause().unwrap_or(last))
 }
 
-async fn try_host(shared: &Shared, index: usize) -> Result<Established, PgConnError> {
+async fn try_host(shared: &PgConnState, index: usize) -> Result<Established, PgConnError> {
     let host = &shared.dial.plan.hosts[index];
     let mut last = None;
     for target in targets(shared, host).await? {
@@ -71,7 +71,7 @@ async fn try_host(shared: &Shared, index: usize) -> Result<Established, PgConnEr
     Err(last.unwrap_or_else(|| unreachable(host, "the name has no address".into())))
 }
 
-async fn targets(shared: &Shared, host: &PostgresHost) -> Result<Vec<Target>, PgConnError> {
+async fn targets(shared: &PgConnState, host: &PostgresHost) -> Result<Vec<Target>, PgConnError> {
     if let PostgresHost::Unix { directory, port } = host {
         return Ok(vec![transport::in_directory(directory, *port)]);
     }
@@ -88,7 +88,7 @@ fn unreachable(host: &PostgresHost, why: String) -> PgConnError {
 
 /// Logs in at one socket address, over as many connections as `startup` asks for.
 async fn log_in(
-    shared: &Shared,
+    shared: &PgConnState,
     host: &PostgresHost,
     attempt: &Attempt<'_, PgConnError>,
     to: &Target,
@@ -103,7 +103,7 @@ async fn log_in(
             // Only an optimization, so an error is ignored.
             let _ = transport::bound_window(stream.as_raw_fd());
         }
-        let source = Source::new(&mut stream, Intake::default());
+        let source = SocketReader::new(&mut stream, Intake::default());
         let outcome = Login { shared, host, source, startup: &mut startup }.run().await;
         if let Ok(Some((intake, info))) = outcome {
             return Ok(Established { stream, intake, info, loopback_tcp });
@@ -116,9 +116,9 @@ async fn log_in(
 
 /// The login on one connection.
 struct Login<'a> {
-    shared: &'a Shared,
+    shared: &'a PgConnState,
     host: &'a PostgresHost,
-    source: Source<'a, TcpStream>,
+    source: SocketReader<'a, TcpStream>,
     startup: &'a mut Startup,
 }
 

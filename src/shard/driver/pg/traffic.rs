@@ -11,7 +11,7 @@ use monoio::buf::SliceMut;
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
 
-use super::conn::{Shared, Wants};
+use super::conn::{PgConnState, ReaderNeeds};
 use super::intake::{BUFFER, Intake, LEAST_ROOM};
 use crate::ingest::postgres_cdc::coalesce::{Coalescer, PAUSE};
 use crate::shard::driver::duplex;
@@ -23,7 +23,12 @@ use crate::shard::event::PgConnError;
 const LONG_RESULT: usize = 1 << 20;
 
 /// Runs the connection to its end and closes the socket.
-pub(super) async fn run(shared: &Shared, stream: TcpStream, intake: Intake, coalescer: Coalescer) {
+pub(super) async fn run(
+    shared: &PgConnState,
+    stream: TcpStream,
+    intake: Intake,
+    coalescer: Coalescer,
+) {
     duplex::run(
         &shared.task,
         stream,
@@ -43,18 +48,18 @@ pub(super) enum ReadError {
 }
 
 /// The reading side of a connection.
-pub(super) struct Source<'a, R> {
+pub(super) struct SocketReader<'a, R> {
     /// The reading half of the socket.
     pub(super) stream: &'a mut R,
     /// The received bytes that are not consumed yet.
     pub(super) intake: Intake,
     /// The buffer for encrypted input.
-    sealed: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
-impl<'a, R: AsyncReadRent> Source<'a, R> {
-    pub(super) fn new(stream: &'a mut R, intake: Intake) -> Source<'a, R> {
-        Source { stream, intake, sealed: Vec::new() }
+impl<'a, R: AsyncReadRent> SocketReader<'a, R> {
+    pub(super) fn new(stream: &'a mut R, intake: Intake) -> SocketReader<'a, R> {
+        SocketReader { stream, intake, ciphertext: Vec::new() }
     }
 
     /// Reads once, decrypts if TLS is on, and returns the byte count at the socket.
@@ -67,7 +72,8 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
         let closed = || ReadError::Lost("the server closed the connection".into());
         if tls.borrow().is_none() {
             let buffer = self.intake.lend(need);
-            let (filled, capacity) = (buffer.len(), buffer.capacity());
+            let filled = buffer.len();
+            let capacity = buffer.capacity();
             let (read, slice) = self.stream.read(SliceMut::new(buffer, filled, capacity)).await;
             self.intake.put_back(slice.into_inner());
             return match read.map_err(lost)? {
@@ -75,18 +81,18 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
                 bytes => Ok(bytes),
             };
         }
-        let mut sealed = std::mem::take(&mut self.sealed);
-        sealed.clear();
-        sealed.reserve_exact(BUFFER);
-        let (read, sealed) = self.stream.read(sealed).await;
-        self.sealed = sealed;
+        let mut ciphertext = std::mem::take(&mut self.ciphertext);
+        ciphertext.clear();
+        ciphertext.reserve_exact(BUFFER);
+        let (read, ciphertext) = self.stream.read(ciphertext).await;
+        self.ciphertext = ciphertext;
         let bytes = read.map_err(lost)?;
         if bytes == 0 {
             return Err(closed());
         }
         let goes_on = match &mut *tls.borrow_mut() {
             Some(tls) => tls
-                .receive(&self.sealed, |chunk| self.intake.append(chunk, need))
+                .receive(&self.ciphertext, |chunk| self.intake.append(chunk, need))
                 .map_err(ReadError::Tls)?,
             None => true,
         };
@@ -96,23 +102,23 @@ impl<'a, R: AsyncReadRent> Source<'a, R> {
 }
 
 async fn read_all(
-    shared: &Shared,
+    shared: &PgConnState,
     stream: &mut impl AsyncReadRent,
     intake: Intake,
     mut coalescer: Coalescer,
 ) {
-    let mut source = Source::new(stream, intake);
+    let mut source = SocketReader::new(stream, intake);
     let mut pause_until: Option<Instant> = None;
     let begun = Instant::now();
     // The query whose rows are arriving, and their bytes so far.
     let mut result = (0, 0);
     while !shared.task.is_ending() {
         let outcome = match shared.handle_input(&mut source.intake) {
-            Ok(Wants::Grant) => {
+            Ok(ReaderNeeds::Grant) => {
                 duplex::until(|| shared.has_grant() || shared.task.is_ending()).await;
                 Ok(0)
             }
-            Ok(Wants::Bytes(need)) => {
+            Ok(ReaderNeeds::Bytes(need)) => {
                 if let Some(until) = pause_until.take() {
                     monoio::time::sleep_until(until.into()).await;
                 }
@@ -145,7 +151,7 @@ async fn read_all(
     }
 }
 
-async fn write_all(shared: &Shared, stream: &mut impl AsyncWriteRent) {
+async fn write_all(shared: &PgConnState, stream: &mut impl AsyncWriteRent) {
     while !shared.task.is_ending() {
         let bytes = shared.take_output();
         if bytes.is_empty() {

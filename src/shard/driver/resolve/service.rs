@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, TryRecvError, bounded};
 
 use super::reply::{self, Pending, Reply, Signal};
 use super::{Answer, Handle};
-use crate::shard::client::pacer::{End, Pacer, Turn};
+use crate::shard::client::pacer::{LoginEnd, LoginPacer, LoginTurn};
 use crate::shard::driver::access::Loaded;
 use crate::shard::mailbox::{Inbox, mailbox};
 
@@ -46,7 +46,7 @@ pub(super) enum Request {
 pub(super) struct Login {
     /// Present while it waits.
     pub turn: Option<Reply<()>>,
-    pub end: Pending<End>,
+    pub end: Pending<LoginEnd>,
 }
 
 /// Work that can block.
@@ -75,7 +75,7 @@ struct Service {
     queued: VecDeque<Job>,
     running: Vec<(Job, Pending<Found>)>,
     /// The nodes that have logins. Clusters that lead to the same node share its pacer.
-    pacers: BTreeMap<String, Pacer<Login>>,
+    pacers: BTreeMap<String, LoginPacer<Login>>,
 }
 
 pub(super) fn start(look_up: Arc<LookUp>) -> io::Result<Handle> {
@@ -133,17 +133,19 @@ impl Service {
                     *known = loaded;
                 }
             }
-            Request::LogIn(node, it) => self.pacers.entry(node).or_insert_with(Pacer::new).push(it),
+            Request::LogIn(node, it) => {
+                self.pacers.entry(node).or_insert_with(LoginPacer::new).push(it)
+            }
         }
     }
 
     fn pace_logins(&mut self) {
-        let end = |login: &Login| Some(login.end.get()?.unwrap_or(End::Cancelled));
+        let end = |login: &Login| Some(login.end.get()?.unwrap_or(LoginEnd::Cancelled));
         let tell = |login: &mut Login, turn| {
             let Some(reply) = login.turn.take() else { return };
             reply.send(match turn {
-                Turn::Granted => Ok(()),
-                Turn::NodeIsSilent => {
+                LoginTurn::Granted => Ok(()),
+                LoginTurn::NodeIsSilent => {
                     Err("earlier attempts got no connection and login within connect_timeout"
                         .into())
                 }
