@@ -4,8 +4,7 @@ use std::io;
 use std::thread::JoinHandle;
 use std::vec::Drain;
 
-use crate::shard::driver::decide::Decider;
-use crate::shard::driver::shard::{ShardStart, start_thread};
+use crate::shard::driver::shard::{Decider, ShardStart, start_thread};
 use crate::shard::event::{Command, Event, FromControl, Input, Output, ToControl, Wake};
 use crate::shard::mailbox::{ShardCommand, ShardMessage};
 use crate::shard::pipeline::Pipeline;

@@ -23,7 +23,6 @@
 mod addresses;
 mod call;
 mod calls;
-mod dial;
 mod login;
 pub(crate) mod pacer;
 mod pool;

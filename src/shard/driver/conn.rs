@@ -1,7 +1,7 @@
 //! A connection to an Iggy cluster over real sockets.
 //!
 //! The protocol logic is in [`Client`], a state machine without I/O, and this module does the I/O
-//! that it asks for. Each socket has a task, which connects and logs in ([`super::login`]) and then
+//! that it asks for. Each socket has a task, which connects and logs in ([`super::connect`]) and then
 //! reads and writes ([`super::traffic`]). One more task watches the deadlines. The rest of the
 //! thread holds a [`Conn`], whose methods never wait: they change the state and wake those tasks.
 
@@ -16,20 +16,23 @@ use std::time::{Duration, Instant};
 
 use ring::rand::{SecureRandom, SystemRandom};
 
+use super::connect::{Connector, Opened};
 use super::dial::ConnTask;
 use super::frames::Frame;
+use super::intake::Intake;
 use super::log_limit::LogLimit;
 use super::meter::{METER_INTERVAL, SocketMeter};
 use super::queue::EventQueue;
 use super::resolve::Resolver;
-use super::{login, tcp, traffic};
-use crate::config::ClusterPlan;
+use super::stream::Stream;
+use super::{tcp, traffic};
+use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::Call;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{
-    Client, ClientOptions, ClientOutput, SessionCache, SocketId, SocketProgress,
+    Client, ClientOptions, ClientOutput, SessionCache, SocketId, SocketProgress, handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Input, Ticket};
 use crate::shard::mirror::bottleneck::TcpCounters;
@@ -315,7 +318,7 @@ impl ConnState {
 
 async fn run_socket(shared: Rc<ConnState>, socket: Rc<SocketHandle>, address: Arc<str>) {
     let id = socket.id;
-    let cause = match login::open(&shared, &socket, &address).await {
+    let cause = match log_in_socket(&shared, &socket, &address).await {
         Ok((stream, place, intake)) => {
             shared.drive(|client, now| client.handle_opened(now, id, place));
             traffic::run(&shared, &socket, stream, intake).await;
@@ -326,6 +329,39 @@ async fn run_socket(shared: Rc<ConnState>, socket: Rc<SocketHandle>, address: Ar
     shared.sockets.borrow_mut().remove(&id);
     drop(socket);
     shared.drive(|client, now| client.handle_closed(now, id, cause));
+}
+
+/// Connects to `address` and logs in. The returned [`Intake`] holds any bytes that arrived after
+/// the reply to the login.
+async fn log_in_socket(
+    shared: &Rc<ConnState>,
+    socket: &SocketHandle,
+    address: &str,
+) -> Result<Opened<Intake>, ConnFailure> {
+    let cluster = &*shared.dial.cluster;
+    let resolver = &*shared.dial.resolver;
+    let lost = |error: std::io::Error| ConnFailure::Lost(format!("{address}: {error}"));
+    let log_in = async |stream: &mut Stream, credentials: &Credentials| {
+        // A gateway's block can take long to arrive on a slow link. Report its first bytes, so that
+        // the client does not time out meanwhile.
+        let listener = shared.clone();
+        let id = socket.id;
+        stream.on_arrival(move || listener.drive(|client, now| client.handle_progress(now, id)));
+        let frame = shared.drive(|client, _| client.handshake(socket.id, credentials))?;
+        traffic::write_frame(stream, frame).await.map_err(lost)?;
+        let mut intake = Intake::default();
+        loop {
+            let header = intake.header(stream).await.map_err(lost)?;
+            let (header, len) = handshake_header(address, &header)?;
+            let body = intake.body(stream, len, |_| ()).await.map_err(lost)?;
+            if shared.drive(|client, _| client.handle_handshake(socket.id, header, body.into()))? {
+                return Ok(intake);
+            }
+        }
+    };
+    let needs_turn =
+        &|credentials: &Credentials| shared.drive(|client, _| client.needs_turn(credentials));
+    Connector { task: &socket.task, cluster, resolver, needs_turn }.open(address, log_in).await
 }
 
 async fn run_timer(shared: Rc<ConnState>) {

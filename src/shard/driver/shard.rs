@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use std::vec::Drain;
 
 use super::alarm::Alarm;
 use super::clock::{Clock, thread_cpu_time};
 use super::conn::{Conn, Dial};
-use super::decide::Decider;
 use super::fence::Fence;
 use super::files::{self, FileFaults, StateDir};
 use super::in_process::{self, IggyConn, InProcessConn, MakeBroker};
@@ -46,6 +46,7 @@ use crate::shard::mailbox::{
 };
 use crate::shard::mirror::bottleneck::Usage;
 use crate::shard::pin;
+use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::leaving::Removed;
 use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
 use crate::time::{Millis, Now};
@@ -83,6 +84,32 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
     pub inbox: (Inbox<In>, UnixStream),
     /// Messages to the control thread, each with the shard's number.
     pub post: ChannelSender<(u16, Out)>,
+}
+
+/// What the event loop calls in its pipeline. It is a trait so that a test can run the loop with a
+/// stand-in.
+pub(crate) trait Decider {
+    /// See [`Pipeline::advance`].
+    fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake;
+    /// Fills in the part of the status that the driver does not know.
+    fn report(&mut self, now: Now, status: &mut ShardStatus);
+}
+
+impl Decider for Pipeline {
+    fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake {
+        Pipeline::advance(self, now, inputs, out)
+    }
+
+    fn report(&mut self, now: Now, status: &mut ShardStatus) {
+        let shard = &mut status.shard;
+        (shard.buffered, shard.buffer_limit) = self.buffered();
+        (shard.saves, shard.save_failures) = self.saves();
+        shard.feeds = self.snapshot(now);
+        status.routed = self.routed(now);
+        status.offsets.maps = self.feeds.offset_maps();
+        status.lag_times = self.feeds.lag_times(now);
+        status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
+    }
 }
 
 /// Starts the thread. Its last message is [`ShardMessage::Ended`], also after a panic.

@@ -19,10 +19,10 @@ pub(crate) mod leaving;
 pub(crate) mod paths;
 pub mod reserve;
 pub(crate) mod source;
-mod timers;
 pub(crate) mod waiter;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,6 @@ use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
 use self::leaving::Removals;
 use self::paths::PacedPaths;
 use self::source::ShardSource;
-use self::timers::Timers;
 use self::waiter::Purpose;
 use super::event::{
     ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
@@ -56,7 +55,7 @@ use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedSpec};
 use crate::status::bottleneck::Bottleneck;
-use crate::time::Now;
+use crate::time::{Millis, Now};
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
@@ -639,6 +638,37 @@ impl Pipeline {
         if self.draining && !self.drained && self.feeds.all_ended() && quiet() {
             self.drained = true;
             out.push(Output::ToControl(ShardMessage::Drained));
+        }
+    }
+}
+
+/// The times at which the feeds want a turn, earliest first.
+#[derive(Default)]
+struct Timers(BinaryHeap<Reverse<(Millis, FeedId)>>);
+
+impl Timers {
+    /// Schedules a turn for the feed at `wake`, but at least a millisecond from now. Does nothing
+    /// if an earlier turn is already scheduled.
+    fn set(&mut self, now: Millis, id: FeedId, feed: &mut ScheduledFeed, wake: Wake) {
+        let at = wake.unwrap_or(Millis::NEVER).max(Millis(now.0 + 1));
+        if at < feed.timer.unwrap_or(Millis::NEVER) {
+            feed.timer = Some(at);
+            self.0.push(Reverse((at, id)));
+        }
+    }
+
+    fn poll_timeout(&self) -> Wake {
+        self.0.peek().map(|Reverse((at, _))| *at)
+    }
+
+    /// Adds the feeds that are due to `ready`.
+    fn handle_timeout(&mut self, now: Millis, feeds: &mut Feeds, ready: &mut VecDeque<FeedId>) {
+        while let Some(&Reverse((at, id))) = self.0.peek().filter(|next| next.0.0 <= now) {
+            self.0.pop();
+            if let Some(feed) = feeds.scheduled(id) {
+                feed.timer.take_if(|timer| *timer <= at);
+            }
+            ready.push_back(id);
         }
     }
 }
