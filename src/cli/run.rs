@@ -24,7 +24,7 @@ use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
-use crate::shard::driver::{limits, signals};
+use crate::shard::driver::{environment, limits, signals};
 use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::statefile::StateFiles;
 use crate::workers::{Workers, mapping};
@@ -85,6 +85,7 @@ fn perform(
     prepare_memory(&plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
+    environment::log_overrides();
     let runtimes = Runtimes::from_environment().map_err(usage)?;
     let (found, state_dir, locked) = open_state(&mut plan).map_err(|why| (Exit::State, why))?;
     let plan = &plan;

@@ -22,6 +22,7 @@ pub mod conn;
 mod connect;
 mod dial;
 mod duplex;
+pub(crate) mod environment;
 mod fence;
 pub mod files;
 pub mod frames;

@@ -229,6 +229,24 @@ fn start_with_faults(rig: &Rig, rules: &str) -> Daemon {
 }
 
 #[test]
+fn variables_that_change_the_daemon_are_logged_at_its_start() {
+    let pair = Pair::start();
+    let rig = Rig::new(&pair, 1);
+    let environment = [
+        ("TIDEGATE_FAULT_FILES", "sync:eio:source=another"),
+        ("MIMALLOC_ARENA_RESERVE", "65536"),
+        ("SSL_CERT_FILE", "/nonexistent/authorities.pem"),
+    ];
+    let daemon = Daemon::start_with(&rig.home, &rig.config, &environment);
+    let log = daemon.says("TIDEGATE_FAULT_FILES is set");
+    let line = |words| log.lines().find(|line| line.contains(words)).expect(words);
+    assert!(line("sync:eio:source=another").contains("WARN"), "{log}");
+    assert!(line("MIMALLOC_ARENA_RESERVE").contains("WARN"), "{log}");
+    assert!(line("SSL_CERT_FILE").contains("/nonexistent/authorities.pem"), "{log}");
+    daemon.stop();
+}
+
+#[test]
 fn a_save_writes_syncs_renames_and_syncs_the_directory_in_this_order() {
     let pair = Pair::start();
     let rig = Rig::new(&pair, 1).with(|config| config.daemon("shards", 1));

@@ -88,10 +88,17 @@ enum FaultAction {
 }
 
 impl FileFaults {
-    /// The faults that the environment asks for; none if the variable is not set.
+    /// The faults that the environment asks for, or none if the variable is not set. If it is set,
+    /// a warning is logged, because an operator would otherwise blame the disk.
     pub fn from_env() -> Result<FileFaults, FaultRuleError> {
         match std::env::var(FAULTS_ENV) {
-            Ok(rules) => FileFaults::parse(&rules),
+            Ok(rules) => FileFaults::parse(&rules).inspect(|_| {
+                tracing::warn!(
+                    ?rules,
+                    advice = "unset the variable, unless this is a test",
+                    "{FAULTS_ENV} is set, so saves of the state may be delayed or made to fail"
+                );
+            }),
             Err(std::env::VarError::NotPresent) => Ok(FileFaults::default()),
             Err(std::env::VarError::NotUnicode(rules)) => {
                 let rules = rules.to_string_lossy().into_owned();
@@ -112,7 +119,7 @@ impl FileFaults {
         Ok(FileFaults(Some(Arc::new(FaultPlan { log, rules: Mutex::new(parsed) }))))
     }
 
-    /// Whether any rule or log is set. The daemon logs this when it starts.
+    /// Whether any rule or log is set.
     pub fn active(&self) -> bool {
         self.0.is_some()
     }
