@@ -13,7 +13,7 @@ use crate::iggy_wire::{
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::shard::driver::link::refusal;
 use crate::shard::event::CallError;
-use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 use crate::time::UnixMicros;
 
 /// The maximum size of the reply to a poll for several messages. A poll for a single message has a
@@ -72,7 +72,7 @@ impl<'a> PartitionClient<'a> {
         count: u32,
         bytes: u64,
     ) -> Result<Polled, AdminError> {
-        let limit = if count == 1 { LARGE_SLOT } else { POLL_LIMIT };
+        let limit = if count == 1 { OVERSIZE_PERMIT_BYTES } else { POLL_LIMIT };
         let attempt = async || self.attempt_poll(from, count, bytes.min(limit), limit).await;
         self.client.repeat(attempt).await.and_then(|reply| self.polled(reply))
     }

@@ -69,6 +69,7 @@ pub(crate) fn serve(mut plan: Config, args: &DaemonArgs) -> Exit {
         Ok(keys) => keys,
         Err(why) => return report::fail(false, Exit::Usage, &why),
     };
+    environment::log_overrides();
     let unmapped = mapping::fetch_all(&mut plan);
     match perform(plan, args, accept_gap, unmapped) {
         Ok(outcome) => ended(&outcome),
@@ -85,7 +86,6 @@ fn perform(
     prepare_memory(&plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
     let open_files = limits::raise_open_files().map_err(usage)?;
-    environment::log_overrides();
     let runtimes = Runtimes::from_environment().map_err(usage)?;
     let (found, state_dir, locked) = open_state(&mut plan).map_err(|why| (Exit::State, why))?;
     let plan = &plan;

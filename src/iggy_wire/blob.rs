@@ -1,5 +1,4 @@
-//! The byte layout of a batch: its header, its message frames, and their checksums. Each field
-//! below is given as `position name:length`.
+//! The byte layout of a batch and its checksums. Each field is given as `position name:length`.
 //!
 //! ```text
 //! batch header, 256 bytes, then `message_count` frames back to back

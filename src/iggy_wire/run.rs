@@ -8,10 +8,6 @@
 //! small records            frames frames frames                       moved together, renumbered
 //! ```
 //!
-//! A [`Run`] owns the buffer of one reply, and hands out disjoint parts of it. Bytes that were sent
-//! are therefore never written again, and merging needs no extra memory. A merged batch is written
-//! from several parts: one for each reply, and one for each large record.
-//!
 //! Each frame stores its offset as a delta from the start of its batch. To *renumber* frames is to
 //! rewrite those deltas, and their checksums, for a new batch. A record that has lost its first
 //! messages must be renumbered before it is sent, or the destination would lose messages.
@@ -40,6 +36,10 @@ pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 
 /// The records of one poll reply that are not sent yet. They are validated, and their offsets are
 /// consecutive.
+///
+/// A [`Run`] owns the buffer of one reply, and hands out disjoint parts of it. Bytes that were sent
+/// are therefore never written again, and merging needs no extra memory. A merged batch is written
+/// from several parts: one for each reply, and one for each large record.
 #[derive(Debug)]
 pub struct Run {
     /// The frames of the first record without its header, followed by the other records with their

@@ -3,7 +3,7 @@
 
 use crate::batch::{OffsetMap, SourceKey, TopicName};
 use crate::config::budget::{FEED_SHARE, SHARD_RESERVE};
-use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::status::Status;
 
@@ -39,7 +39,8 @@ pub fn check(world: &World, daemon: &Daemon, topics: &[Topic], lines: &[Line]) {
 fn buffers(shard: &Shard) {
     let (held, limit) = shard.pipeline.buffered();
     let (lent, _) = shard.pipeline.reserve();
-    let most = limit - SHARD_RESERVE + lent + shard.memory.slot.map_or(0, |_| LARGE_SLOT);
+    let most =
+        limit - SHARD_RESERVE + lent + shard.memory.slot.map_or(0, |_| OVERSIZE_PERMIT_BYTES);
     assert!(held <= most, "{held} bytes are held, {most} are allowed");
     let seen = shard.memory.bytes();
     assert!(seen <= held, "{seen} bytes are on their way, {held} are in the books");

@@ -11,7 +11,7 @@ use crate::sim::scenario::STREAM;
 pub struct Memory {
     /// What a read may still bring, or a send holds, bytes.
     asked: Vec<(ConnId, Ticket, u64)>,
-    /// Who was lent the daemon-wide slot.
+    /// The feed that holds the oversize permit.
     pub slot: Option<FeedId>,
 }
 

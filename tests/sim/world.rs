@@ -41,7 +41,7 @@ pub struct World {
     pub story: Story,
     /// Lists of topics that shards asked for.
     pub lists: u64,
-    /// The requests for the large slot.
+    /// The number of requests for the oversize permit.
     pub slots: u64,
     /// Destination topics that somebody replaced, and when, µs.
     pub replaced: BTreeMap<TopicName, u64>,

@@ -1,5 +1,4 @@
-//! One request to a 0.10 cluster, over all its attempts. The server's error code decides whether it
-//! is retried:
+//! One request to a 0.10 cluster, and its retries, which depend on the server's error code:
 //!
 //! | answer | next |
 //! |---|---|

@@ -6,19 +6,12 @@
 //!                 └─ any other end ─────────────────┘
 //! ```
 //!
-//! The client does no I/O. Its *host* performs its [`ClientOutput`]s and reports what the sockets do. The
-//! hosts are the driver, the in-process transport and the simulator.
+//! The client does no I/O. Its *host* performs its [`ClientOutput`]s and reports what the sockets
+//! do. The hosts are the driver, the in-process transport and the simulator.
 //!
 //! On 0.9 the client has one socket. On 0.10 it has one session with a socket to each node that it
 //! needs, and [`calls`] routes and retries the requests. The node at which the session logged in is
 //! its *home*.
-//!
-//! The loss of any socket ends the client, in both dialects. A server that has restarted may have
-//! lost messages, so the feeds must check their positions before they continue.
-//!
-//! The client always ends in the same way: the sockets are reset and closed, every outstanding
-//! request fails with [`Failure::Lost`], and [`Input::ConnDown`] comes last. A session that could
-//! not be logged out is kept in [`SessionCache`] for the next client.
 
 mod addresses;
 mod call;
@@ -166,6 +159,14 @@ enum ClientPhase {
     Ended,
 }
 
+/// The state machine of one connection to an Iggy cluster.
+///
+/// The loss of any socket ends the client, in both dialects. A server that has restarted may have
+/// lost messages, so the feeds must check their positions before they continue.
+///
+/// The client always ends in the same way: the sockets are reset and closed, every outstanding
+/// request fails with [`Failure::Lost`], and [`Input::ConnDown`] comes last. A session that could
+/// not be logged out is kept in [`SessionCache`] for the next client.
 pub(crate) struct Client {
     conn: ConnId,
     phase: ClientPhase,
@@ -436,89 +437,83 @@ impl Client {
         now: Millis,
         socket_event: SocketEvent,
     ) -> Result<(), ConnFailure> {
-        let pool = &mut self.pool;
         match (socket_event, &mut self.phase) {
             (SocketEvent::Bound { socket, place, server_version }, ClientPhase::Dialling) => {
-                let home = HomeNode { socket, place: place.clone() };
-                self.phase = match pool.login.dialect() {
-                    Dialect::V09 => ClientPhase::Direct(socket),
-                    Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
-                };
-                let is_v010 = matches!(self.phase, ClientPhase::Routed(_));
-                let capabilities = Capabilities {
-                    can_wait: is_v010,
-                    limits_bytes: is_v010,
-                    polls_primaries: is_v010,
-                };
-                pool.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::Capable(
-                    self.conn,
-                    capabilities,
-                )));
-                let up = Input::ConnUp { conn: self.conn, server_version, place };
-                pool.outputs.push_back(ClientOutput::Event(up));
+                self.handle_logged_in(HomeNode { socket, place }, server_version);
             }
             (SocketEvent::Bound { socket, .. }, ClientPhase::LoggingOut { .. }) => {
-                return log_out(pool, socket);
+                return log_out(&mut self.pool, socket);
             }
+            (SocketEvent::Bound { .. }, _) => {}
             (SocketEvent::DialFailed { address, error }, ClientPhase::Routed(calls)) => {
-                calls.handle_dial_failure(now, address, error, pool);
+                calls.handle_dial_failure(now, address, error, &mut self.pool);
             }
             (SocketEvent::DialFailed { error, .. } | SocketEvent::Broken(error), _) => {
                 return Err(error);
             }
-            (
-                SocketEvent::Answered(RawReply {
-                    recipient: ReplyRecipient::Query(ticket),
-                    header,
-                    body,
-                    ..
-                }),
-                _,
-            ) => {
-                let result = match header.status {
-                    0 => Ok(management::Answer::QueryBody(body)),
-                    code => Err(Failure::Refused(code)),
-                };
-                pool.reply(ticket, result);
-            }
-            (SocketEvent::Failed(ReplyRecipient::Query(ticket), failure), _) => {
-                pool.reply(ticket, Err(failure))
-            }
-            (SocketEvent::Answered(answer), ClientPhase::Routed(calls)) => {
-                return calls.handle_answer(now, answer, pool);
-            }
-            (SocketEvent::Answered(answer), ClientPhase::Direct(_)) => {
-                return deliver_direct_reply(pool, answer);
-            }
-            (
-                SocketEvent::Answered(RawReply {
-                    recipient: ReplyRecipient::Logout, header, ..
-                }),
-                _,
-            ) => {
-                if header.status == 0 || (ServerError { code: header.status }).is_unauthenticated()
-                {
-                    pool.login.forget_session();
-                }
-                return Err(ConnFailure::Closed);
-            }
-            (SocketEvent::Failed(recipient, failure), ClientPhase::Routed(calls)) => {
-                calls.handle_failure(now, recipient, failure, pool);
-            }
-            (
-                SocketEvent::Failed(ReplyRecipient::Call(ticket), failure),
-                ClientPhase::Direct(_),
-            ) => {
-                pool.reply(ticket, Err(failure));
-            }
-            // The client is ending, and will report this call as lost when it has ended.
-            (SocketEvent::Failed(ReplyRecipient::Call(ticket), _), _) => {
-                drop(pool.lost_calls.insert(ticket))
-            }
-            (SocketEvent::Bound { .. } | SocketEvent::Answered(_) | SocketEvent::Failed(..), _) => {
+            (SocketEvent::Answered(reply), _) => return self.handle_reply(now, reply),
+            (SocketEvent::Failed(recipient, failure), _) => {
+                self.handle_failure(now, recipient, failure)
             }
         }
         Ok(())
+    }
+
+    /// Enters the phase for the server's dialect, and reports that the connection is up.
+    fn handle_logged_in(&mut self, home: HomeNode, server_version: String) {
+        let place = home.place.clone();
+        self.phase = match self.pool.login.dialect() {
+            Dialect::V09 => ClientPhase::Direct(home.socket),
+            Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
+        };
+        let is_v010 = matches!(self.phase, ClientPhase::Routed(_));
+        let capabilities =
+            Capabilities { can_wait: is_v010, limits_bytes: is_v010, polls_primaries: is_v010 };
+        let capable = ConnEvent::Capable(self.conn, capabilities);
+        self.pool.outputs.push_back(ClientOutput::ConnEvent(capable));
+        let up = Input::ConnUp { conn: self.conn, server_version, place };
+        self.pool.outputs.push_back(ClientOutput::Event(up));
+    }
+
+    /// Passes a complete reply to whoever waits for it. An error ends the client.
+    fn handle_reply(&mut self, now: Millis, reply: RawReply) -> Result<(), ConnFailure> {
+        let status = reply.header.status;
+        match (&reply.recipient, &mut self.phase) {
+            (&ReplyRecipient::Query(ticket), _) => {
+                let result = match status {
+                    0 => Ok(management::Answer::QueryBody(reply.body)),
+                    code => Err(Failure::Refused(code)),
+                };
+                self.pool.reply(ticket, result);
+                Ok(())
+            }
+            (_, ClientPhase::Routed(calls)) => calls.handle_answer(now, reply, &mut self.pool),
+            (_, ClientPhase::Direct(_)) => deliver_direct_reply(&mut self.pool, reply),
+            (ReplyRecipient::Logout, _) => {
+                if status == 0 || (ServerError { code: status }).is_unauthenticated() {
+                    self.pool.login.forget_session();
+                }
+                Err(ConnFailure::Closed)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Handles a request that has timed out, or whose reply is too large.
+    fn handle_failure(&mut self, now: Millis, recipient: ReplyRecipient, failure: Failure) {
+        let pool = &mut self.pool;
+        match (recipient, &mut self.phase) {
+            (ReplyRecipient::Query(ticket), _)
+            | (ReplyRecipient::Call(ticket), ClientPhase::Direct(_)) => {
+                pool.reply(ticket, Err(failure))
+            }
+            (recipient, ClientPhase::Routed(calls)) => {
+                calls.handle_failure(now, recipient, failure, pool)
+            }
+            // The client is ending, and will report this call as lost when it has ended.
+            (ReplyRecipient::Call(ticket), _) => _ = pool.lost_calls.insert(ticket),
+            _ => {}
+        }
     }
 
     /// Moves the client one phase closer to its end. If it is already ending, the earlier cause is

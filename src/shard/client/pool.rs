@@ -1,7 +1,7 @@
 //! The sockets of one client, from connecting to closing.
 //!
-//! This layer turns what the host reports about sockets into [`SocketEvent`]s, on which the rest of the
-//! client acts. It also holds the queue of the client's [`ClientOutput`]s.
+//! This layer turns what the host reports about sockets into [`SocketEvent`]s, on which the rest of
+//! the client acts. It also holds the queue of the client's [`ClientOutput`]s.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //!
 //! Each partition has its own leader, and topics are created at the metadata leader. A write that a
 //! node refuses as "not accepted" was not executed, so it can be repeated at any node. When a node
-//! keeps refusing the writes of a [`WriteTarget`], they move to the next node, and stay at the first
-//! that accepts them.
+//! keeps refusing the writes of a [`WriteTarget`], they move to the next node, and stay at the
+//! first that accepts them.
 //!
 //! An advertised address may lead to another cluster. A node that is not in the configuration
 //! therefore gets no send until it has passed a *probe*: a lookup of one of the feed's topics must

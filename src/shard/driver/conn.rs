@@ -1,8 +1,8 @@
 //! A connection to an Iggy cluster over real sockets.
 //!
 //! The protocol logic is in [`Client`], a state machine without I/O, and this module does the I/O
-//! that it asks for. Each socket has a task, which connects and logs in ([`super::connect`]) and then
-//! reads and writes ([`super::traffic`]). One more task watches the deadlines. The rest of the
+//! that it asks for. Each socket has a task, which connects and logs in ([`super::connect`]) and
+//! then reads and writes ([`super::traffic`]). One more task watches the deadlines. The rest of the
 //! thread holds a [`Conn`], whose methods never wait: they change the state and wake those tasks.
 
 use std::cell::{Cell, RefCell};

@@ -270,8 +270,8 @@ impl AlignedImage {
     }
 }
 
-// SAFETY: the bytes are on the heap, so their address stays while `AlignedImage` moves; `AlignedImage` hands
-// out no way to grow or change them, and all `len` bytes are initialized.
+// SAFETY: the bytes are on the heap, so their address stays while `AlignedImage` moves;
+// `AlignedImage` hands out no way to grow or change them, and all `len` bytes are initialized.
 unsafe impl IoBuf for AlignedImage {
     fn read_ptr(&self) -> *const u8 {
         self.0.as_ptr()

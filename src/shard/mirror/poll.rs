@@ -228,7 +228,14 @@ impl Poller {
         self.stop_short(parts, &mut poll);
         let Some(paced) = self.pace(parts, ctx, poll, reads_ahead) else { return };
         let Some(count) = throttled(parts, ctx, poll, count.min(paced.count)) else { return };
-        let (conns, backlog) = ([parts.up, parts.down()], parts.reader.appetite());
+        let wanted = WantedPoll {
+            feed: parts.id,
+            source: &parts.plan.key,
+            conns: [parts.up, parts.down()],
+            backlog_bytes: parts.reader.appetite(),
+            target_bytes: size,
+            available_bytes: most,
+        };
         if parts.buffers.has_slot() {
             (poll.count, poll.reserve) = (1, LARGE_SLOT);
         } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
@@ -238,7 +245,7 @@ impl Poller {
             && !is_outage
             // A large message without room must keep its place in the fair queue.
             && poll.reserve <= room.max(FEED_SHARE)
-            && self.wait.queue_up(ctx, WantedPoll { feed: parts.id, source: &parts.plan.key, conns, backlog_bytes: backlog, target_bytes: size, available_bytes: most })
+            && self.wait.queue_up(ctx, wanted)
         {
             return;
         } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {

@@ -11,9 +11,8 @@
 //! oversize  beyond the limit: one large message, for the feed with the daemon's oversize permit
 //! ```
 //!
-//! A feed must keep the bytes of a request in flight until that request has ended, because the
-//! reply can still arrive. Feeds that find no room wait in the [`FairQueue`], and later requests
-//! leave room for them.
+//! A request in flight keeps its bytes until it has ended, because its reply can still arrive.
+//! Feeds that find no room wait in the [`FairQueue`], and later requests leave room for them.
 
 use std::collections::VecDeque;
 
@@ -25,7 +24,7 @@ use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 
 /// The bytes that the holder of the oversize permit may buffer beyond the shard's limit. They
 /// suffice for the largest message that Iggy accepts.
-pub const LARGE_SLOT: u64 = 64 * 1024 * 1024 + 64 * 1024;
+pub const OVERSIZE_PERMIT_BYTES: u64 = 64 * 1024 * 1024 + 64 * 1024;
 
 /// The memory accounting of one shard.
 #[derive(Debug)]
@@ -38,7 +37,7 @@ pub struct Budget {
     taken_from_pool: u64,
     /// The bytes that all feeds hold for polls, from their shares and from the pool.
     poll_bytes: u64,
-    /// The bytes that are counted for an oversize permit: zero or [`LARGE_SLOT`].
+    /// The bytes that are counted for an oversize permit: zero or [`OVERSIZE_PERMIT_BYTES`].
     oversize_bytes: u64,
     has_freed: bool,
     /// The memory for the replies to lookups, which polls can never take.
@@ -122,9 +121,9 @@ impl Budget {
 
     /// The bytes that a feed could reserve now.
     ///
-    /// `is_destination_moving` means that the feed's destination has acked recently, or has no send outstanding. A
-    /// feed whose destination is stuck gets only its own share, so that it cannot exhaust the
-    /// common pool.
+    /// `is_destination_moving` means that the feed's destination has acked recently, or has no send
+    /// outstanding. A feed whose destination is stuck gets only its own share, so that it cannot
+    /// exhaust the common pool.
     pub fn available(&self, reservation: &Reservation, is_destination_moving: bool) -> u64 {
         let share = FEED_SHARE.saturating_sub(reservation.bytes_within_limit());
         let ahead = self.fair_queue.ahead();
@@ -226,8 +225,11 @@ impl Budget {
     /// was reserved for it. The feed is then charged at most the whole pool, and the other feeds
     /// have only their shares until the row is sent.
     pub fn keep(&mut self, reservation: &mut Reservation, asked: u64, bytes: u64, large: u64) {
-        let large =
-            if reservation.oversize.is_some() { large.min(bytes).min(LARGE_SLOT) } else { 0 };
+        let large = if reservation.oversize.is_some() {
+            large.min(bytes).min(OVERSIZE_PERMIT_BYTES)
+        } else {
+            0
+        };
         reservation.oversize = reservation.oversize.map(|_| large);
         reservation.buffered_replies.clear();
         reservation.reserved = asked.min(reservation.reserved);
@@ -283,7 +285,7 @@ impl Budget {
             self.poll_limit()
         );
         assert!(
-            self.oversize_bytes <= LARGE_SLOT,
+            self.oversize_bytes <= OVERSIZE_PERMIT_BYTES,
             "the oversize permit covers {} bytes",
             self.oversize_bytes
         );
@@ -308,7 +310,7 @@ impl Reservation {
 
     fn to_booked(&self) -> BookedBytes {
         let poll_bytes = self.bytes_within_limit();
-        let oversize = if self.oversize.is_some() { LARGE_SLOT } else { 0 };
+        let oversize = if self.oversize.is_some() { OVERSIZE_PERMIT_BYTES } else { 0 };
         BookedBytes { poll_bytes, taken_from_pool: poll_bytes.saturating_sub(FEED_SHARE), oversize }
     }
 
@@ -483,9 +485,9 @@ mod tests {
         let (mut large, other) = (Reservation::default(), Reservation::default());
         let all = budget.available(&other, true);
         budget.hold_slot(&mut large, Some(u64::MAX));
-        assert_eq!(budget.held(), LARGE_SLOT);
+        assert_eq!(budget.held(), OVERSIZE_PERMIT_BYTES);
         budget.arrived(&mut large, 60 * MIB, 5);
-        assert_eq!((budget.held(), budget.available(&other, true)), (LARGE_SLOT, all));
+        assert_eq!((budget.held(), budget.available(&other, true)), (OVERSIZE_PERMIT_BYTES, all));
         budget.acked(&mut large, 5);
         budget.hold_slot(&mut large, None);
         assert_eq!((budget.held(), large.total()), (0, 0));
@@ -499,7 +501,7 @@ mod tests {
         let mut reservation = Reservation::default();
         budget.hold_slot(&mut reservation, Some(0));
         budget.keep(&mut reservation, 0, 20 * MIB, 20 * MIB);
-        assert_eq!((budget.held(), reservation.total()), (LARGE_SLOT, 20 * MIB));
+        assert_eq!((budget.held(), reservation.total()), (OVERSIZE_PERMIT_BYTES, 20 * MIB));
         let mut plain = 0;
         while budget.reserve(&mut reservation, FEED_SHARE, false) {
             plain += FEED_SHARE;
@@ -511,14 +513,14 @@ mod tests {
             budget.keep(&mut reservation, 0, 20 * MIB + plain, 20 * MIB);
         }
         assert_eq!(plain, budget.ceiling());
-        assert!(budget.held() <= budget.limit() + LARGE_SLOT);
+        assert!(budget.held() <= budget.limit() + OVERSIZE_PERMIT_BYTES);
         // The large message is acked and the rest is not, so the slot can be released.
         budget.keep(&mut reservation, 0, plain, 0);
         budget.hold_slot(&mut reservation, None);
         assert_eq!(budget.held(), plain);
         let mut other = Reservation::default();
         budget.hold_slot(&mut other, Some(0));
-        assert_eq!(budget.held(), plain + LARGE_SLOT);
+        assert_eq!(budget.held(), plain + OVERSIZE_PERMIT_BYTES);
     }
 
     #[test]

@@ -59,10 +59,10 @@ impl AnyFeed {
         }
     }
 
-    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
         match self {
             AnyFeed::Mirror(feed) => feed.handle_large_slot(ctx),
-            AnyFeed::Routed(feed) => feed.handle_large_slot(ctx),
+            AnyFeed::Routed(feed) => feed.handle_oversize_permit(ctx),
         }
     }
 

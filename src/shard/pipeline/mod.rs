@@ -261,10 +261,7 @@ impl Pipeline {
             Input::Grant(grant) => self.conns.paths.handle_grant(&grant.0, grant.1),
             Input::Pause { source, paused } => self.set_paused(source, paused),
             Input::Restart { source } => self.restart_source(now, &source, out),
-            Input::Remove(source, timeout) => {
-                self.watches.remove_source(&source);
-                self.leaving.add_source(source, now.mono + timeout);
-            }
+            Input::Remove(source, timeout) => self.remove_source(source, now.mono + timeout),
             Input::Release(id) => {
                 self.leaving.add_feed(id);
                 self.ready.push_back(id);
@@ -329,7 +326,7 @@ impl Pipeline {
         if self.feeds.get(feed).is_none() {
             out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed }));
         }
-        self.deliver(now, feed, out, AnyFeed::handle_large_slot);
+        self.deliver(now, feed, out, AnyFeed::handle_oversize_permit);
     }
 
     fn set_paused(&mut self, source: SourceKey, is_paused: bool) {
@@ -339,6 +336,12 @@ impl Pipeline {
         } else {
             self.paused.remove(&source);
         }
+    }
+
+    /// Starts to drain a source. It is dropped when it has saved, or soon after the deadline.
+    fn remove_source(&mut self, source: SourceKey, deadline: Millis) {
+        self.watches.remove_source(&source);
+        self.leaving.add_source(source, deadline);
     }
 
     fn restart_source(&mut self, now: Now, source: &SourceKey, out: &mut Vec<Output>) {

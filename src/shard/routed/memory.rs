@@ -9,7 +9,7 @@ use crate::fanout::producer::Producer;
 use crate::ingest::source::{BatchId, Input, MAX_INPUT, Oversized};
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::{LARGE_SLOT, Reservation};
+use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
@@ -17,11 +17,11 @@ use crate::time::Millis;
 const HEADROOM: u64 = 256 * 1024;
 /// A feed that had an ack within this time may draw from the shared pool.
 const RECENT_ACK: Duration = Duration::from_secs(2);
-const _: () = assert!(MAX_INPUT <= LARGE_SLOT);
+const _: () = assert!(MAX_INPUT <= OVERSIZE_PERMIT_BYTES);
 
 /// The feed's claim on the slot for an oversized message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Slot {
+enum PermitState {
     None,
     Wanted,
     /// Granted, and the message is not read yet.
@@ -36,7 +36,7 @@ enum Slot {
 pub(super) struct Memory {
     feed: FeedId,
     reservation: Reservation,
-    slot: Slot,
+    permit: PermitState,
     acked_at: Millis,
     /// Since when the source's next read has found no room.
     pub starved_since: Option<Millis>,
@@ -47,7 +47,7 @@ impl Memory {
         Memory {
             feed,
             reservation: Reservation::default(),
-            slot: Slot::None,
+            permit: PermitState::None,
             acked_at: now,
             starved_since: None,
         }
@@ -57,21 +57,21 @@ impl Memory {
         self.acked_at = now;
     }
 
-    pub fn holds_slot(&self) -> bool {
-        !matches!(self.slot, Slot::None | Slot::Wanted)
+    pub fn holds_permit(&self) -> bool {
+        !matches!(self.permit, PermitState::None | PermitState::Wanted)
     }
 
     /// The source's next message is the one that the slot was granted for.
     pub fn has_oversized_input(&self) -> bool {
-        self.slot == Slot::Input
+        self.permit == PermitState::Input
     }
 
     /// Follows the oversized message into the source's buffer, or out of it when the source has
     /// dropped its input. A second one that arrives meanwhile is held in the pool.
     pub fn track(&mut self, oversized: Oversized) {
-        match (&self.slot, oversized) {
-            (Slot::Empty, Oversized::Received(_)) => self.slot = Slot::Input,
-            (Slot::Input, Oversized::None) => self.slot = Slot::Empty,
+        match (&self.permit, oversized) {
+            (PermitState::Empty, Oversized::Received(_)) => self.permit = PermitState::Input,
+            (PermitState::Input, Oversized::None) => self.permit = PermitState::Empty,
             _ => {}
         }
     }
@@ -79,40 +79,40 @@ impl Memory {
     /// The oversized message was appended to these batches. Their acks free the slot.
     pub fn appended(&mut self, batches: Range<BatchId>, bytes: u64) {
         if self.has_oversized_input() {
-            self.slot = Slot::Batches(batches, bytes);
+            self.permit = PermitState::Batches(batches, bytes);
         }
     }
 
     /// Takes the slot, or returns it if the message has found room in the pool meanwhile.
-    pub fn handle_slot(&mut self, ctx: &mut Ctx<'_>, input: &Input) {
-        self.slot = Slot::Empty;
+    pub fn handle_permit(&mut self, ctx: &mut Ctx<'_>, input: &Input) {
+        self.permit = PermitState::Empty;
         ctx.budget.hold_slot(&mut self.reservation, Some(0));
         if !matches!(input.oversized, Oversized::Announced { .. }) || input.reading.is_some() {
-            self.return_slot(ctx);
+            self.return_permit(ctx);
         }
     }
 
     /// Releases everything. The next [`Memory::account`] books what the feed still holds.
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
         ctx.budget.release(&mut self.reservation);
-        self.return_slot(ctx);
+        self.return_permit(ctx);
     }
 
     /// Books what the producer and the source hold.
     pub fn account(&mut self, ctx: &mut Ctx<'_>, producer: &Producer, input: &Input) {
-        let in_slot = match (&self.slot, input.oversized) {
-            (Slot::Input, Oversized::Received(bytes)) => Some(bytes),
-            (Slot::Input, _) | (Slot::Empty, Oversized::Announced { .. }) => Some(0),
-            (Slot::Batches(batches, bytes), _) => {
+        let bytes_under_permit = match (&self.permit, input.oversized) {
+            (PermitState::Input, Oversized::Received(bytes)) => Some(bytes),
+            (PermitState::Input, _) | (PermitState::Empty, Oversized::Announced { .. }) => Some(0),
+            (PermitState::Batches(batches, bytes), _) => {
                 (producer.holds(batches.clone()) || input.is_spilling).then_some(*bytes)
             }
             _ => None,
         };
         let (reading, held) = (input.reading.unwrap_or(0), producer.bytes() as u64 + input.held);
-        ctx.budget.keep(&mut self.reservation, reading, held, in_slot.unwrap_or(0));
+        ctx.budget.keep(&mut self.reservation, reading, held, bytes_under_permit.unwrap_or(0));
         // The next oversized message queues again, because other feeds may have waited longer.
-        if in_slot.is_none() {
-            self.return_slot(ctx);
+        if bytes_under_permit.is_none() {
+            self.return_permit(ctx);
         }
     }
 
@@ -129,7 +129,7 @@ impl Memory {
         bytes: u64,
     ) -> bool {
         let is_oversized = matches!(input.oversized, Oversized::Announced { .. });
-        if is_oversized && self.slot == Slot::Empty {
+        if is_oversized && self.permit == PermitState::Empty {
             return true;
         }
         let is_moving = self.is_moving(ctx.now.mono, producer);
@@ -141,8 +141,8 @@ impl Memory {
         }
         // No ack of this feed will make room, and a stalled neighbour may hold the pool for ever.
         let is_starved = is_oversized && producer.is_empty();
-        if (bytes > ctx.budget.ceiling() || is_starved) && self.slot == Slot::None {
-            self.slot = Slot::Wanted;
+        if (bytes > ctx.budget.ceiling() || is_starved) && self.permit == PermitState::None {
+            self.permit = PermitState::Wanted;
             ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
         false
@@ -170,9 +170,9 @@ impl Memory {
         now.since(self.acked_at) < RECENT_ACK || producer.is_empty() || producer.has_idle()
     }
 
-    fn return_slot(&mut self, ctx: &mut Ctx<'_>) {
-        if self.holds_slot() {
-            self.slot = Slot::None;
+    fn return_permit(&mut self, ctx: &mut Ctx<'_>) {
+        if self.holds_permit() {
+            self.permit = PermitState::None;
             ctx.budget.hold_slot(&mut self.reservation, None);
             ctx.out
                 .push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: self.feed }));

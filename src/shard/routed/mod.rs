@@ -188,8 +188,8 @@ impl RoutedFeed {
         }
     }
 
-    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.memory.handle_slot(ctx, &self.runner.source.input());
+    pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.memory.handle_permit(ctx, &self.runner.source.input());
     }
 
     /// Starts again from the acked position, also after an error.
@@ -444,7 +444,7 @@ impl RoutedFeed {
         self.runner.report(reason::PAUSED, String::new(), ctx.now);
         self.runner.stop(ctx, Stop::Suspend);
         // The daemon has only one slot for an oversized message, so that one is read again later.
-        if self.runner.memory.holds_slot() {
+        if self.runner.memory.holds_permit() {
             self.runner.rewind(ctx);
             self.runner.memory.release(ctx);
         }

@@ -328,7 +328,7 @@ impl Runner {
     }
 
     fn track_oversized(&mut self) {
-        if self.memory.holds_slot() {
+        if self.memory.holds_permit() {
             self.memory.track(self.source.input().oversized);
         }
     }

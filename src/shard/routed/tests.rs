@@ -45,8 +45,8 @@ impl RoutedFeed {
         self.runner.memory.reservation()
     }
 
-    pub fn holds_slot(&self) -> bool {
-        self.runner.memory.holds_slot()
+    pub fn holds_permit(&self) -> bool {
+        self.runner.memory.holds_permit()
     }
 
     pub fn extra_linger(&self) -> Duration {

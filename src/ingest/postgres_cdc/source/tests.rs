@@ -427,10 +427,10 @@ fn a_capture_that_stops_or_rests_leaves_buffers_and_large_slot_to_the_others() {
         world.run();
         assert_eq!(world.slots, [(FeedId(0), true)]);
         world.tell(FromControl::LargeSlotGranted { feed: FeedId(0) });
-        assert!(world.capture(0).holds_slot());
+        assert!(world.capture(0).holds_permit());
         let note = vec![b'x'; 8 << 20];
         world.bring(0, &[begin(0x3900), row(&note)]);
-        assert!(world.capture(0).holds_slot(), "it waits for the destination");
+        assert!(world.capture(0).holds_permit(), "it waits for the destination");
         let held = world.pipeline.budget().held();
         if pause {
             let source = plans[0].key.clone();

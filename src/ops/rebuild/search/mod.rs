@@ -34,7 +34,7 @@ use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verif
 use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;
 use crate::shard::event::Failure;
-use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 
 /// The number of destination messages to search for upstream.
 pub const TAIL_MESSAGES: u64 = 16;
@@ -43,7 +43,7 @@ pub const COMPARE_LEAST: u64 = 4;
 /// Largest reply; a single message that is larger gets [`LARGEST_REPLY`].
 const REPLY_LIMIT: u64 = 8 * 1024 * 1024;
 /// Largest reply of all: one message.
-pub const LARGEST_REPLY: u64 = LARGE_SLOT;
+pub const LARGEST_REPLY: u64 = OVERSIZE_PERMIT_BYTES;
 /// Bytes a poll of the upstream log aims at.
 const POLL_BYTES: u64 = 2 * 1024 * 1024;
 /// Most messages of one poll.
