@@ -109,7 +109,8 @@ pub(crate) struct ReopenCommand {
 pub(crate) enum Reopen {
     /// A command has taken the source's lock.
     Lock,
-    /// It has ended. A source that runs by now is left alone.
+    /// The command that held the lock has ended. A source that is already running again is left
+    /// alone.
     Unlock,
     /// A capture continues after the changes that the database no longer has.
     AcceptGap,
@@ -135,7 +136,7 @@ pub(crate) struct SnapshotCommand {
     pub reply: Box<dyn FnOnce(Answer) + Send>,
 }
 
-/// The same on its way to the shard, which answers under the command's `number`.
+/// A request for a table's snapshot on its way to the shard, which answers it under `number`.
 #[derive(Debug)]
 pub(crate) struct SnapshotOrder {
     pub feed: FeedId,

@@ -184,22 +184,22 @@ pub struct Place {
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The server refused with this code (`status`, result section).
+    /// The server refused the request with this error code.
     #[error("{}", crate::iggy_wire::ServerError { code: *.0 })]
     Refused(u32),
-    /// No reply in time. For a send: outcome unknown.
+    /// No reply arrived in time. A send may or may not have been appended.
     #[error("no answer in time")]
     TimedOut,
-    /// The connection ended first. For a send: outcome unknown.
+    /// The connection ended before the reply arrived. A send may or may not have been appended.
     #[error("the connection was lost")]
     Lost,
     /// The reply is larger than `reply_limit`; the connection is being closed.
     #[error("a reply of {size} bytes is too large")]
     TooLarge {
-        /// Frame size announced, bytes.
+        /// The size that the reply's header announced, in bytes.
         size: u32,
     },
-    /// The reply does not decode; the connection is being closed.
+    /// The reply cannot be decoded, so the connection is being closed.
     #[error("{0}")]
     Malformed(String),
 }
@@ -312,15 +312,15 @@ impl ConnFailure {
 /// A mirror feed as the control thread hands it to its shard.
 #[derive(Clone, Debug)]
 pub struct FeedSpec {
-    /// Unique in this process.
+    /// The feed's id, which is unique in this process.
     pub id: FeedId,
     /// The feed's source.
     pub plan: Arc<MirrorPlan>,
-    /// Index into `plan.topics`.
+    /// The feed's topic, as an index into `plan.topics`.
     pub topic: usize,
-    /// Partition on both sides.
+    /// The id of the partition, which is the same upstream and in the destination.
     pub partition: u32,
-    /// Newest saved entry, or `None` at its first start.
+    /// The feed's newest entry in the state files, or `None` at its first start.
     pub saved: Option<FeedState>,
     /// The upstream topic's partition count when this source first started it. A partition that was
     /// added later starts at its first message, regardless of `initial_offset`.
@@ -336,13 +336,13 @@ pub struct FeedSpec {
 /// A capture as the control thread hands it to its shard.
 #[derive(Clone, Debug)]
 pub struct CaptureSpec {
-    /// Unique in this process, among feeds too.
+    /// The id of the capture's feed, which no other feed of this process has.
     pub id: FeedId,
     /// The capture's source.
     pub plan: Arc<CapturePlan>,
-    /// Newest saved entry of its slot, or `None` at its first start.
+    /// The newest entry of its replication slot in the state files, or `None` at its first start.
     pub saved: Option<CaptureState>,
-    /// The entries of slots that the source used before. Every save includes them.
+    /// The entries of replication slots that the source used before. Every save includes them.
     pub carried: Vec<CaptureState>,
     /// The highest generation in the source's files. Saves continue above it (I4).
     pub generation: u64,

@@ -87,11 +87,12 @@ pub(crate) enum ShardMessage {
     /// Measurements of recent transfers to or from one cluster. The control thread may reply with
     /// [`Input::Grant`].
     Transfers(Box<(PathKey, TransferReport)>),
-    /// The source has no feed, connection or save on the shard any more.
+    /// The reply to [`Input::Remove`]: the source has no feed, connection or save left on the
+    /// shard.
     Removed(Removed),
     /// A source that runs in a group wants to save its state, which must reach etcd first.
     Save(SharedSave),
-    /// The feed is gone, and its last save has ended.
+    /// The reply to [`Input::Release`]: the feed has been dropped, and its last save has ended.
     Released(FeedId),
     /// The thread has ended, with the error if it failed.
     Ended(Result<(), String>),

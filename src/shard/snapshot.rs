@@ -31,7 +31,7 @@ use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
 use crate::time::Millis;
 
-/// One shard at one moment, with every kind of feed.
+/// The status report of one shard, with every kind of feed.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardStatus {
     /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
@@ -43,7 +43,8 @@ pub(crate) struct ShardStatus {
     pub lags: HashMap<FeedId, LagFigures>,
     /// The same for each mirror's partitions without feeds. The latest of all reports counts.
     pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
-    /// From the driver to the pipeline, which turns it into `bottlenecks`.
+    /// The CPU and network usage that the driver has measured. The pipeline derives `bottlenecks`
+    /// from it.
     pub usage: Usage,
     pub bottlenecks: Vec<(SourceKey, Bottleneck)>,
     /// The traffic of the whole daemon. The control thread adds it to the first shard's status.
@@ -71,9 +72,10 @@ impl ShardStatus {
 pub(crate) struct OffsetStatus {
     /// From the shard, for the control thread: the feeds that have a position.
     pub maps: FeedMaps,
-    /// From the control thread, for status.
+    /// The figures of each mirror's offset sync, which the control thread adds for status.
     pub figures: Vec<(SourceKey, OffsetFigures)>,
-    /// From the control thread too, each with the time at which it was added.
+    /// Whether each mirror's clients could move to the destination. The control thread adds these,
+    /// each with the time of adding.
     pub readiness: Vec<(SourceKey, Millis, ReadinessStatus)>,
 }
 
@@ -103,13 +105,13 @@ impl LagTimes {
         other.0.into_iter().for_each(|(source, at)| self.add(source, at));
     }
 
-    /// The oldest time wins, and `None` sorts before every time.
+    /// Keeps the oldest time for each source. `None`, which means never, counts as the oldest.
     pub fn add(&mut self, source: SourceKey, at: Option<u64>) {
         self.0.entry(source).and_modify(|oldest| *oldest = at.min(*oldest)).or_insert(at);
     }
 }
 
-/// One shard at one moment.
+/// The status report of one shard.
 #[derive(Clone, Debug)]
 pub struct ShardSnapshot {
     /// Shard number.
@@ -118,23 +120,23 @@ pub struct ShardSnapshot {
     pub taken_at: u64,
     /// Turns of the shard's loop since start: a shard that does not turn is stuck.
     pub loop_turns: u64,
-    /// Longest turn since the last snapshot, microseconds.
+    /// The longest iteration of the event loop since the previous report, in microseconds.
     pub loop_max_us: u64,
     /// `io_uring` or `epoll`.
     pub io_driver: &'static str,
     /// CPU the shard is pinned to, if it is.
     pub cpu: Option<u16>,
-    /// Reserved buffer bytes of `buffer_limit`.
+    /// The bytes of `buffer_limit` that are in use or reserved.
     pub buffered: u64,
     /// This shard's part of `max_buffered_bytes`.
     pub buffer_limit: u64,
-    /// State saves that succeeded and failed since start.
+    /// The number of successful saves since the start.
     pub saves: u64,
-    /// See `saves`.
+    /// The number of failed saves since the start.
     pub save_failures: u64,
-    /// Feeds.
+    /// The status of each mirror feed.
     pub feeds: Vec<FeedSnapshot>,
-    /// Captures.
+    /// The status of each Postgres capture.
     pub captures: Vec<CaptureSnapshot>,
 }
 
@@ -170,22 +172,22 @@ pub(crate) struct RoutedSnapshot {
     pub epoch: u64,
 }
 
-/// One capture at one moment. Positions are LSNs.
+/// The status of one Postgres capture. Its positions are LSNs.
 #[derive(Clone, Debug)]
 pub struct CaptureSnapshot {
-    /// Id in this process.
+    /// The feed's id in this process.
     pub id: FeedId,
-    /// Source.
+    /// The key of the feed's source.
     pub source: SourceKey,
     /// Replication slot.
     pub slot: Arc<str>,
     /// Its database.
     pub database: Arc<str>,
-    /// Status.
+    /// The feed's status and the reason for it.
     pub condition: Condition,
-    /// End of the last transaction that is acked whole.
+    /// The end of the last transaction whose rows are all acked.
     pub position: u64,
-    /// The acked rows of the next transaction.
+    /// How many rows of the transaction after `position` are acked.
     pub position_rows: u64,
     /// The position on disk.
     pub durable_position: u64,
@@ -195,13 +197,13 @@ pub struct CaptureSnapshot {
     pub confirmed: u64,
     /// The end of the server's WAL, as last reported.
     pub upstream_end: u64,
-    /// max(0, upstream_end − position).
+    /// The bytes of WAL between `position` and `upstream_end`, or 0 if the capture is ahead.
     pub lag_bytes: u64,
     /// The oldest position that waits for an ack.
     pub oldest_pending: Option<u64>,
-    /// The destination that it waits for.
+    /// The destination whose ack `oldest_pending` is waiting for.
     pub held_by: Option<TopicName>,
-    /// Batches that are not acked whole.
+    /// The number of batches that still have unacked messages.
     pub pending_batches: usize,
     /// The bytes of those batches.
     pub pending_bytes: u64,
@@ -230,7 +232,7 @@ pub struct CaptureSnapshot {
     pub failures: u32,
     /// When a batch was last abandoned, microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
-    /// Epoch of the saved entry.
+    /// The epoch of the feed's entry in the state file.
     pub epoch: u64,
 }
 
@@ -239,24 +241,24 @@ pub struct CaptureSnapshot {
 pub struct ForeignNode {
     /// `host:port`.
     pub address: Arc<str>,
-    /// What was seen there.
+    /// Why the address seems to lead to another cluster.
     pub why: String,
 }
 
-/// One feed at one moment.
+/// The status of one mirror feed.
 #[derive(Clone, Debug)]
 pub struct FeedSnapshot {
-    /// Id in this process.
+    /// The feed's id in this process.
     pub id: FeedId,
-    /// Source.
+    /// The key of the feed's source.
     pub source: SourceKey,
     /// Upstream topic.
     pub upstream: TopicName,
     /// Destination topic.
     pub downstream: TopicName,
-    /// Partition on both sides.
+    /// The id of the partition, which is the same upstream and in the destination.
     pub partition: u32,
-    /// Status.
+    /// The feed's status and the reason for it.
     pub condition: Condition,
     /// Whether upstream has reported its end offset since the process started. Until then,
     /// `upstream_end` and `lag_messages` are 0 and meaningless.
@@ -267,9 +269,9 @@ pub struct FeedSnapshot {
     pub position: u64,
     /// The position on disk.
     pub durable_position: u64,
-    /// Destination − upstream at `position`.
+    /// The destination offset minus the upstream offset of the message at `position`.
     pub delta: i64,
-    /// max(0, upstream_end − position).
+    /// The number of messages between `position` and `upstream_end`, or 0 if the feed is ahead.
     pub lag_messages: u64,
     /// Counters since the feed's first start.
     pub counters: Counters,
@@ -289,7 +291,7 @@ pub struct FeedSnapshot {
     pub foreign_nodes: Vec<ForeignNode>,
     /// Sends that were acked, since this start.
     pub sends: u64,
-    /// Upstream records that they carried, whole or in part.
+    /// The number of upstream records that those sends carried, wholly or in part.
     pub sent_records: u64,
     /// The minimum round trip to the destination on the current connection, in whole milliseconds.
     pub round_trip: Option<Duration>,

@@ -99,7 +99,7 @@ impl SessionIdentity {
     fn new(entropy: &mut Entropy) -> SessionIdentity {
         let start = (u64::from_le_bytes(random(entropy)) >> 3).max(1 << 32);
         SessionIdentity {
-            // An id below 2^64 could be taken for a server's own.
+            // Set the top bit, because servers use the ids below 2^64 for themselves.
             client: u128::from_le_bytes(random(entropy)) | 1 << 127,
             secret: Zeroizing::new(random(entropy)),
             stamp: u128::from_le_bytes(random(entropy)) | 1,

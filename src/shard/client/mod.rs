@@ -57,7 +57,7 @@ pub const IDLE_PING: Duration = Duration::from_secs(5);
 /// The longest time without a request to a server of version 0.10, which by default ends a session
 /// that has been silent for 36 s.
 const MAX_SESSION_SILENCE: Duration = Duration::from_secs(25);
-/// The longest that a close waits for its logout.
+/// How long closing a connection waits for the server to confirm the logout.
 const LOGOUT_WAIT: Duration = Duration::from_secs(1);
 /// The reply limit of the requests that the client makes for itself, such as logins and pings.
 const OWN_REPLY_LIMIT: u32 = 64 * 1024;

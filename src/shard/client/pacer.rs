@@ -17,7 +17,7 @@ pub(crate) enum LoginEnd {
     /// The node has accepted or refused the login. A closed port counts as a refusal.
     Answered,
     TimedOut,
-    /// Its connection is no longer wanted.
+    /// The login was abandoned, because its connection is no longer needed.
     Cancelled,
 }
 

@@ -53,7 +53,7 @@ pub(super) struct PendingRequest {
     reply_limit: u32,
     timeout: Duration,
     stage: WriteProgress,
-    /// When its latest bytes were handed to the kernel.
+    /// When the latest bytes of the request were handed to the kernel.
     written_at: Millis,
     /// A later request has been answered first, so this one is not queued behind other replies.
     is_overtaken: bool,

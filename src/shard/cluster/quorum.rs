@@ -39,7 +39,7 @@ enum EndOffsetStep {
     Last,
 }
 
-/// Why a node has no vote.
+/// Why a node's answer does not count in a quorum read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Silence {
     /// The node lacks the topic or has another one of that name, so it probably belongs to another

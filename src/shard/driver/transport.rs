@@ -22,7 +22,7 @@ const PIECE: usize = 128 * 1024;
 /// The read buffer while little is expected: one record with its overhead.
 const RECORD: usize = 17 * 1024;
 
-/// Both directions of a socket, or with another `S` one of them.
+/// A socket, with or without TLS. With half of a socket as `S`, it is one direction of it.
 pub(super) struct Transport<S = TcpStream> {
     socket: S,
     tls: Option<Box<Encrypted>>,
@@ -34,7 +34,7 @@ pub(super) enum HandshakeError {
     /// The peer sent no byte.
     #[error("{0}")]
     Unanswered(io::Error),
-    /// The connection ended later.
+    /// The connection ended after the peer had begun to answer.
     #[error("{0}")]
     Lost(io::Error),
     /// What the peer sent is not TLS. The transport is plain again.
@@ -49,7 +49,7 @@ pub(super) enum HandshakeError {
 struct Encrypted {
     session: Rc<RefCell<Session>>,
     arrived: Vec<u8>,
-    /// How much of `arrived` the session has.
+    /// How many bytes of `arrived` have been passed to the TLS session.
     taken: usize,
 }
 
@@ -78,7 +78,7 @@ impl Transport {
                 return Err(HandshakeError::NotTls);
             }
             if let Err(error) = tls.feed() {
-                // The alert lets the server's log name the cause too.
+                // Send the TLS alert, so that the server's log names the cause too.
                 let _ = tls.flush(&mut self.socket).await;
                 return Err(HandshakeError::Refused(error));
             }
@@ -110,7 +110,7 @@ impl Transport {
         Transport { socket, tls: self.tls.as_ref().map(|tls| Encrypted::new(tls.session.clone())) }
     }
 
-    /// Closes a transport that is not run.
+    /// Closes a transport for which [`Transport::run`] was never called.
     pub(super) fn close<E: Clone>(self, task: &ConnTask<E>) {
         task.close(self.socket);
     }

@@ -13,7 +13,7 @@ use monoio::net::UnixStream;
 
 use crate::shard::mailbox::Inbox;
 
-/// A mailbox's wake-up socket inside a runtime.
+/// The socket on which a thread waits until its mailbox has a message.
 pub struct Listener {
     socket: UnixStream,
     buffer: Vec<u8>,

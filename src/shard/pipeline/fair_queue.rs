@@ -84,12 +84,13 @@ impl FairQueue {
         }
     }
 
-    /// The bytes that the feed whose turn it is must leave to others.
+    /// The bytes that the current feed must leave free, because waiting feeds have claimed them.
     pub fn ahead(&self) -> MemoryClaim {
         self.turn.ahead
     }
 
-    /// The feed has reserved memory, so a further claim goes to the end of the queue.
+    /// Records that the current feed has obtained memory. If it has to wait again, it joins the end
+    /// of the queue.
     pub fn served(&mut self) {
         self.turn.was_served = true;
     }

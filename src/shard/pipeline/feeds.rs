@@ -109,9 +109,10 @@ pub(super) struct ScheduledFeed {
     pub source: SourceKey,
     /// The earliest timer that is queued for the feed.
     pub timer: Option<Millis>,
-    /// [`Ctx::draining`] as of the feed's latest turn.
+    /// Whether the feed was told to drain at its latest turn. Events between turns see this value.
     pub draining: bool,
-    /// [`Ctx::paused`] as of the feed's latest turn.
+    /// Whether the feed's source was paused at its latest turn. Events between turns see this
+    /// value.
     pub paused: bool,
 }
 

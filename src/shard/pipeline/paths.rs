@@ -99,12 +99,12 @@ impl PacedPaths {
         bytes >= PINGED_BYTES && self.grant(path).is_some_and(|grant| grant.is_long)
     }
 
-    /// See [`Grant::is_full`].
+    /// Whether more bytes in flight would not make the path faster. See [`Grant::is_full`].
     pub fn is_full(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_full)
     }
 
-    /// See [`Grant::is_link_full`].
+    /// Whether the network link limits the path. See [`Grant::is_link_full`].
     pub fn is_link_full(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_link_full)
     }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashMap};
 use crate::batch::FeedId;
 use crate::config::budget::SHARD_RESERVE;
 
-/// What a part of the reserve is for.
+/// The kind of request that a loan is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Use {
     /// The replies to a mirror feed's own questions, while it resumes or while it copies.
