@@ -26,6 +26,9 @@ pub(crate) enum AdminErrorCause {
     /// The cluster as a whole cannot be used, for example because too few nodes answer.
     #[error("{0}")]
     Unavailable(String),
+    /// The cluster cannot be used until the user is given `grant`.
+    #[error("{detail}")]
+    MissingGrant { grant: String, detail: String },
 }
 
 impl AdminError {
@@ -39,6 +42,11 @@ impl AdminError {
 
     pub fn unavailable(cluster: &Arc<str>, why: impl Display) -> AdminError {
         let cause = AdminErrorCause::Unavailable(why.to_string());
+        AdminError { cluster: cluster.clone(), cause }
+    }
+
+    pub fn missing_grant(cluster: &Arc<str>, grant: &str, detail: &str) -> AdminError {
+        let cause = AdminErrorCause::MissingGrant { grant: grant.into(), detail: detail.into() };
         AdminError { cluster: cluster.clone(), cause }
     }
 

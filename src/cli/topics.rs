@@ -51,7 +51,10 @@ pub(super) async fn discover(
     }
     let failure = discovery.failure().map(|it| &it.detail);
     if let Some(why) = failure.or(discovery.problems().first().map(|(_, why)| why)) {
-        return Err(AdminError::unavailable(&plan.from.key, why));
+        return Err(match discovery.missing_grant().filter(|_| failure.is_none()) {
+            Some(grant) => AdminError::missing_grant(&plan.from.key, grant, why),
+            None => AdminError::unavailable(&plan.from.key, why),
+        });
     }
     let own = files.usable().filter(|file| file.source == plan.key).flat_map(|file| &file.feeds);
     let begun: BTreeSet<_> = own.map(|entry| (&entry.upstream, &entry.downstream)).collect();

@@ -369,7 +369,7 @@ impl Source {
         }
         let mut feeds = self.feeds.borrow_mut();
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
-            machine.records().handle_feed(feed);
+            machine.records().handle_feed(feed, &status.stop_causes);
             feeds.handle_report(feed.id);
             if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
                 let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));

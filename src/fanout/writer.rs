@@ -75,6 +75,11 @@ pub(crate) trait Message: Columns {
     /// Names the message for an operator.
     fn describe(&self) -> String;
 
+    /// Names the message by `key` and not by its own key, from which a transform removes a column.
+    fn describe_with_key(&self, key: &str) -> String {
+        format!("a row, key {key}")
+    }
+
     /// The payload field that chose the destination, with its value.
     fn routed_field(&self) -> Option<String> {
         None

@@ -123,6 +123,12 @@ impl ServerError {
 }
 
 impl Notice {
+    /// The server's own sentences, without any of our words. Decisions search only this text.
+    pub(crate) fn server_text(&self) -> String {
+        let further = [&self.detail, &self.hint, &self.where_].into_iter().flatten();
+        further.fold(self.message.clone(), |all, part| all + "\n" + part)
+    }
+
     /// Parses the body of an ErrorResponse or NoticeResponse.
     pub fn parse(body: &[u8]) -> Result<Notice, PgWireError> {
         let mut notice = Notice::default();

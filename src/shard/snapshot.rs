@@ -16,6 +16,7 @@ pub(crate) use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
 use crate::shard::mirror::bottleneck::Usage;
 pub use crate::statefile::LsnGap;
+use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{self, Advisor, Names};
@@ -37,6 +38,7 @@ pub(crate) struct ShardStatus {
     /// The shard's own figures and its mirror feeds. Its `captures` are among `routed` instead.
     pub shard: ShardSnapshot,
     pub offsets: OffsetStatus,
+    pub stop_causes: StopCauses,
     pub routed: Vec<RoutedSnapshot>,
     pub lag_times: LagTimes,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
@@ -56,6 +58,7 @@ impl ShardStatus {
         ShardStatus {
             shard,
             offsets: OffsetStatus::default(),
+            stop_causes: StopCauses::new(),
             routed: Vec::new(),
             lag_times: LagTimes::default(),
             lags: HashMap::new(),
@@ -78,6 +81,9 @@ pub(crate) struct OffsetStatus {
     /// each with the time of adding.
     pub readiness: Vec<(SourceKey, Millis, ReadinessStatus)>,
 }
+
+/// The mirror feeds that have stopped with a cause, which the control thread saves with the stop.
+pub(crate) type StopCauses = BTreeMap<FeedId, StopCause>;
 
 pub(crate) type FeedMaps = BTreeMap<FeedId, FeedMap>;
 

@@ -62,18 +62,22 @@ impl TopicStart {
 /// A stop with the status `Error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Stop {
+    /// The reason code.
     pub reason: String,
+    /// What was seen. It may contain a [marker](super::markers).
     pub detail: String,
     /// Microseconds since the Unix epoch.
     pub since: u64,
     pub epoch: u64,
     pub position: u64,
-    pub doubt: Option<Doubt>,
+    /// Set if the feed needs proof before it may resume.
+    pub cause: Option<StopCause>,
 }
 
-/// A stop whose evidence retention can remove. The feed goes on only with proof that it is over.
+/// The cause of a stop that a later resume might not find again, because retention can remove the
+/// messages that show it. The feed resumes only when it has proof that the cause is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Doubt {
+pub(crate) enum StopCause {
     /// The destination holds other messages than the copy.
     Diverged,
     /// The destination was purged, deleted or replaced.
@@ -165,7 +169,8 @@ impl ControlState {
     }
 
     /// Removes what the newest entries of the state files have superseded: a start by any
-    /// position, a stop by a later position or a new epoch. A doubt ends with its position.
+    /// position, a stop by a later position or a new epoch. A stop with a [`StopCause`] is also
+    /// removed when its partition has no saved position.
     pub fn without_superseded(mut self, entries: &[FeedState]) -> ControlState {
         let mut reached = BTreeMap::new();
         for entry in entries {
@@ -175,7 +180,7 @@ impl ControlState {
         }
         self.stops.retain(|key, stop| match reached.get(key) {
             Some(reached) => *reached <= (stop.epoch, stop.position),
-            None => stop.doubt.is_none(),
+            None => stop.cause.is_none(),
         });
         self
     }
@@ -222,12 +227,13 @@ mod tests {
             initial_offset: "latest".into(),
             offsets: [(0, 70), (1, 300)].into(),
         };
-        let doubts = [Doubt::Diverged, Doubt::DestinationLost, Doubt::HistoryLost].map(Some);
+        let causes =
+            [StopCause::Diverged, StopCause::DestinationLost, StopCause::HistoryLost].map(Some);
         let stops =
-            [Some(2), Some(3), Some(4), None].into_iter().zip(doubts.into_iter().chain([None]));
-        let stops = stops.map(|(partition, doubt)| {
+            [Some(2), Some(3), Some(4), None].into_iter().zip(causes.into_iter().chain([None]));
+        let stops = stops.map(|(partition, cause)| {
             let (reason, detail) = ("reason".into(), "detail".into());
-            ((topic(), partition), Stop { reason, detail, since: 5, epoch: 1, position: 10, doubt })
+            ((topic(), partition), Stop { reason, detail, since: 5, epoch: 1, position: 10, cause })
         });
         ControlState { starts: [(topic(), start)].into(), stops: stops.collect() }
     }

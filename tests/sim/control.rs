@@ -20,7 +20,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::{SourceState, StateFiles, format};
 use crate::time::{Millis, Now};
 
@@ -281,11 +281,11 @@ impl Control {
     }
 
     /// A snapshot of a shard.
-    pub fn handle_feeds(&mut self, world: &mut World, feeds: &[FeedSnapshot]) {
+    pub fn handle_feeds(&mut self, world: &mut World, feeds: &[FeedSnapshot], causes: &StopCauses) {
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
             let own = feeds.iter().filter(|feed| feed.source == source.plan.key);
-            own.for_each(|feed| machine.records().handle_feed(feed));
+            own.for_each(|feed| machine.records().handle_feed(feed, causes));
             source.save_records(world);
         }
     }

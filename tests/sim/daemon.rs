@@ -175,7 +175,8 @@ impl Daemon {
             let wake = shard.pipeline.advance(clock, inputs.into_iter(), &mut out);
             if clock.mono.0 >= shard.report_at {
                 shard.report_at = clock.mono.0 + 250;
-                self.control.handle_feeds(world, &shard.pipeline.snapshot(clock));
+                let causes = shard.pipeline.feeds.stop_causes();
+                self.control.handle_feeds(world, &shard.pipeline.snapshot(clock), &causes);
             }
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
             assert!(out.len() <= MOST_OUTPUTS, "I5: {} outputs in one turn", out.len());

@@ -8,6 +8,7 @@
 mod labels;
 mod skips;
 mod source;
+mod wording;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

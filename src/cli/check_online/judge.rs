@@ -17,7 +17,7 @@ use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::shard::event::ConnFailure;
 use crate::shard::mirror::stop::divergence_reason;
 use crate::statefile::FeedState;
-use crate::statefile::control::{ControlState, Doubt};
+use crate::statefile::control::{ControlState, StopCause};
 use crate::status::advice::Names;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
@@ -239,14 +239,16 @@ impl<'a> Judge<'a> {
         let source = self.source;
         let stops = control.stops.range((pair.clone(), Some(0))..=(pair, Some(u32::MAX)));
         for ((_, partition), stop) in stops {
-            let reason = match stop.doubt {
-                Some(Doubt::Diverged) => divergence_reason(&stop.detail),
-                Some(Doubt::DestinationLost)
+            let reason = match stop.cause {
+                Some(StopCause::Diverged) => divergence_reason(&stop.detail),
+                Some(StopCause::DestinationLost)
                     if source.on_destination_lost == OnDestinationLost::Fail =>
                 {
                     reason::DESTINATION_LOST
                 }
-                Some(Doubt::HistoryLost) if source.on_history_changed == OnHistoryChanged::Fail => {
+                Some(StopCause::HistoryLost)
+                    if source.on_history_changed == OnHistoryChanged::Fail =>
+                {
                     reason::HISTORY_LOST
                 }
                 None if stop.reason == reason::BAD_RECORD.code => reason::BAD_RECORD,

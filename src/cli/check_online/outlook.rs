@@ -75,7 +75,7 @@ pub(in crate::cli) async fn ask(
         return Err((Exit::State, format!("source {}: {why}", listed.key)));
     };
     let selected = Selected::ask(config, listed, clusters).await;
-    selected.failure.clone().map_or(Ok(()), |why| Err(peer(why)))?;
+    selected.failure.as_ref().map_or(Ok(()), |error| Err(peer(error.to_string())))?;
     let alone = Config { routed: Vec::new(), ..expanded(config, std::slice::from_ref(&selected)) };
     let positions = SavedPositions { mirrors: vec![Some(saved.clone())], ..Default::default() };
     let survey = Survey::take(&alone, positions).await.map_err(local)?;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, or_refusal, try_side_by_side};
+use crate::admin_client::{
+    AdminClient, AdminError, AdminErrorCause, ClusterAdmin, or_refusal, try_side_by_side,
+};
 use crate::batch::TopicName;
 use crate::cli::clusters::Clusters;
 use crate::cli::report::{Class, Finding};
@@ -26,7 +28,7 @@ pub(in crate::cli) struct Selected {
     /// The discovered topics with saved state that upstream no longer has.
     pub deleted: Vec<TopicPlan>,
     /// Why the lists are incomplete.
-    pub failure: Option<String>,
+    pub failure: Option<AdminError>,
 }
 
 impl Selected {
@@ -39,7 +41,7 @@ impl Selected {
     pub(super) async fn ask(config: &Config, plan: &MirrorPlan, clusters: &Clusters) -> Selected {
         let mut selected = Selected::listed(plan);
         let filled = selected.fill(config, clusters).await;
-        selected.failure = filled.err().map(|error| error.to_string());
+        selected.failure = filled.err();
         selected
     }
 
@@ -105,19 +107,19 @@ impl Selected {
     /// What `check` says about the patterns. `listed` is the plan before their expansion.
     pub(super) fn findings(&self, listed: &MirrorPlan) -> Vec<Finding> {
         let source = format!("sources.{}", self.plan.key);
-        if let Some(why) = &self.failure {
-            let advice = match why.split_once("the user lacks ") {
-                Some((_, grant)) => format!("grant {grant}, or list the topics by name"),
-                None => {
-                    "check again; if the error persists, see the server's log and load".to_owned()
+        if let Some(error) = &self.failure {
+            let advice = match &error.cause {
+                AdminErrorCause::MissingGrant { grant, .. } => {
+                    format!("grant {grant}, or list the topics by name")
                 }
+                _ => "check again; if the error persists, see the server's log and load".to_owned(),
             };
             let expected = "a list of the topics that include matches".to_owned();
             return vec![Finding {
                 class: Class::Peer,
                 expected,
                 advice,
-                ..Finding::note(source, why)
+                ..Finding::note(source, error.to_string())
             }];
         }
         let about =

@@ -28,9 +28,6 @@ const MAX_REPLY_BYTES: u64 = 128 << 20;
 /// A renewed lag must be clearly younger than the wait, although the clocks round to milliseconds.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
-pub(super) const UNDER_WAY: &str =
-    "the command is still under way; `tidegate status` shows its result";
-
 pub(super) struct Client {
     agent: Agent,
     target: Target,
@@ -219,7 +216,7 @@ impl Client {
             },
             (400 | 403 | 413 | 422, Ok(why)) => Error::usage(why.to_string()),
             (409 | 500, Ok(why)) => Error::Other(Exit::Findings, why.to_string()),
-            (504, Ok(_)) => Error::Other(Exit::Findings, UNDER_WAY.to_owned()),
+            (504, Ok(_)) => Error::UnderWay,
             (503, Ok(why)) => Error::Unreachable(format!("{address} is unavailable: {why}")),
             // A reverse proxy answers like this while the daemon is down.
             (502..=504, Err(_)) => {

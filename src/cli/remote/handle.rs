@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::Error;
-use super::client::{Client, UNDER_WAY};
+use super::client::Client;
 use super::target::TargetArgs;
 use crate::cli::Exit;
 use crate::status::Status;
@@ -79,9 +79,9 @@ impl SourceHandle {
         let started = Instant::now();
         loop {
             let is_last = started.elapsed() > limit;
-            match self.command(command) {
-                Err((_, why)) if why == UNDER_WAY && !is_last => {}
-                outcome => return outcome,
+            match self.client.command(&self.key, command, "") {
+                Err(Error::UnderWay) if !is_last => {}
+                outcome => return outcome.map(drop).map_err(failure),
             }
         }
     }
@@ -96,6 +96,7 @@ fn failure(error: Error) -> Failure {
     let exit = match &error {
         Error::Config(_) => Exit::Usage,
         Error::Unreachable(_) => Exit::Peer,
+        Error::UnderWay => Exit::Findings,
         Error::Other(exit, _) => *exit,
     };
     (exit, error.to_string())

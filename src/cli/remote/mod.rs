@@ -73,6 +73,7 @@ impl RemoteCommand {
         outcome.unwrap_or_else(|error| match &error {
             Error::Config(errors) => report::fail_config(json, errors),
             Error::Unreachable(text) => report::fail(json, Exit::Peer, text),
+            Error::UnderWay => report::fail(json, Exit::Findings, &error.to_string()),
             Error::Other(exit, text) => report::fail(json, *exit, text),
         })
     }
@@ -86,6 +87,9 @@ enum Error {
     /// No daemon has answered. A later request may succeed.
     #[error("{0}")]
     Unreachable(String),
+    /// The daemon has begun the command, but has not finished it within the request's time.
+    #[error("the command is still under way; `tidegate status` shows its result")]
+    UnderWay,
     #[error("{1}")]
     Other(Exit, String),
 }

@@ -28,6 +28,8 @@ pub(crate) struct Listing {
     pass: u64,
     /// What upstream has refused to list in the current pass.
     pub(super) problems: Vec<Problem>,
+    /// The grant whose lack is the first of `problems`.
+    pub(super) missing_grant: Option<String>,
 }
 
 /// A listing after a pass.
@@ -50,13 +52,20 @@ struct Stream {
 
 impl Listing {
     pub fn new(selection: Selection) -> Listing {
-        Listing { selection, streams: BTreeMap::new(), pass: 0, problems: Vec::new() }
+        Listing {
+            selection,
+            streams: BTreeMap::new(),
+            pass: 0,
+            problems: Vec::new(),
+            missing_grant: None,
+        }
     }
 
     /// Makes one pass. What an incomplete one has learned is kept.
     pub async fn refresh(mut self, upstream: &impl ClusterAdmin) -> Listed {
         self.pass += 1;
         self.problems.clear();
+        self.missing_grant = None;
         let failure = self.list(upstream).await.err();
         Listed { listing: self, failure }
     }
@@ -161,8 +170,13 @@ impl Listing {
             let reason = refusal.map_or(reason::UPSTREAM_UNREACHABLE, |_| reason::LISTING_FAILED);
             return Err(problem(reason, why));
         }
-        self.problems.push(match refusal.is_some_and(ServerError::is_unauthorized) {
-            true => problem(reason::UNAUTHORIZED, right.lacking(stream.map_or("", |it| &**it), "")),
+        let is_unauthorized = refusal.is_some_and(ServerError::is_unauthorized);
+        let stream_name = stream.map_or("", |name| &**name);
+        if is_unauthorized && self.problems.is_empty() {
+            self.missing_grant = Some(right.grant(stream_name, ""));
+        }
+        self.problems.push(match is_unauthorized {
+            true => problem(reason::UNAUTHORIZED, right.lacking(stream_name, "")),
             false => problem(reason::LISTING_FAILED, why),
         });
         if let Some(stream) = stream.and_then(|name| self.streams.get_mut(name)) {

@@ -226,6 +226,11 @@ impl Discovery {
         &self.listing.problems
     }
 
+    /// The grant that the user lacks, if that is the first of [`Discovery::problems`].
+    pub fn missing_grant(&self) -> Option<&str> {
+        self.listing.missing_grant.as_deref()
+    }
+
     /// The matching topics of the latest pass that are not copied.
     pub fn refused(&self) -> &[Refusal] {
         &self.refused

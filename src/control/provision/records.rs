@@ -9,10 +9,9 @@ use crate::batch::TopicName;
 use crate::config::{InitialOffset, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, Start};
-use crate::shard::mirror::stop::doubt_of;
-use crate::shard::snapshot::FeedSnapshot;
+use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
-use crate::statefile::control::{ControlState, Stop, TopicPair, TopicStart};
+use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
@@ -154,7 +153,7 @@ impl Records {
             })
         });
         let stop = self.state.stops.get(&(pair(name), Some(partition)));
-        let stop = stop.and_then(|stop| Some((stop.doubt?, stop.detail.clone())));
+        let stop = stop.and_then(|stop| Some((stop.cause?, stop.detail.clone())));
         (start.is_some() || stop.is_some()).then_some(MirrorEvent::Recalled { start, stop })
     }
 
@@ -249,14 +248,14 @@ impl Records {
     pub(super) fn handle_topic(&mut self, topic: &Topic) {
         let key = (pair(&topic.name), None);
         if topic.step == Step::Ended {
-            self.stop(key, &topic.condition, (0, 0));
+            self.stop(key, &topic.condition, None, (0, 0));
         } else if topic.condition.status == Status::Running {
             self.is_unsaved |= self.state.stops.remove(&key).is_some();
         }
     }
 
-    /// Records a feed's stop. A feed that runs has a position on disk and no doubt left.
-    pub fn handle_feed(&mut self, feed: &FeedSnapshot) {
+    /// Records a feed's stop. A feed that runs has a position on disk and no open stop.
+    pub fn handle_feed(&mut self, feed: &FeedSnapshot, causes: &StopCauses) {
         let status = feed.condition.status;
         if status != Status::Error && self.state.is_empty() {
             return;
@@ -267,22 +266,30 @@ impl Records {
         }
         match status {
             Status::Running => self.is_unsaved |= self.state.stops.remove(&key).is_some(),
-            Status::Error => self.stop(key, &feed.condition, (feed.epoch, feed.position)),
+            Status::Error => {
+                let cause = causes.get(&feed.id).copied();
+                self.stop(key, &feed.condition, cause, (feed.epoch, feed.position));
+            }
             _ => {}
         }
     }
 
-    /// A stop with a doubt is not replaced by one without, which would hide it from the next start.
-    fn stop(&mut self, key: (TopicPair, Option<u32>), condition: &Condition, at: (u64, u64)) {
-        let doubt = doubt_of(condition.reason, condition.advice);
+    /// A stop with a cause is not replaced by one without, which would hide it from the next start.
+    fn stop(
+        &mut self,
+        key: (TopicPair, Option<u32>),
+        condition: &Condition,
+        cause: Option<StopCause>,
+        at: (u64, u64),
+    ) {
         let stays = self.state.stops.get(&key).is_some_and(|old| {
-            let is_same = (old.reason.as_str(), old.doubt) == (condition.reason, doubt);
-            at <= (old.epoch, old.position) && (is_same || old.doubt.is_some() && doubt.is_none())
+            let is_same = (old.reason.as_str(), old.cause) == (condition.reason, cause);
+            at <= (old.epoch, old.position) && (is_same || old.cause.is_some() && cause.is_none())
         });
         if !stays {
             let (reason, detail) = (condition.reason.to_owned(), condition.detail.clone());
             let (since, (epoch, position)) = (condition.since, at);
-            self.state.stops.insert(key, Stop { reason, detail, since, epoch, position, doubt });
+            self.state.stops.insert(key, Stop { reason, detail, since, epoch, position, cause });
             self.is_unsaved = true;
         }
     }

@@ -301,13 +301,10 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
 
     fn describe(&self) -> String {
         let element = self.split.as_ref().map(|split| format!("element {} of ", split.taken));
-        let mut row = self.message.row.describe();
-        if let Some(key) = self.reduced_key() {
-            // A capture names the row's place before its key. A poller has only the key.
-            let place = row.split_once(", key ").filter(|it| !it.0.starts_with("row ["));
-            row =
-                format!("{}, key {}", place.map_or("a row", |it| it.0), shortened(key.as_bytes()));
-        }
+        let row = match self.reduced_key() {
+            Some(key) => self.message.row.describe_with_key(&shortened(key.as_bytes())),
+            None => self.message.row.describe(),
+        };
         element.unwrap_or_default() + &row
     }
 

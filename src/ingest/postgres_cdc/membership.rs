@@ -12,6 +12,7 @@ use crate::config::Tables;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
+use crate::statefile::markers::publication_gap;
 use crate::status::advice::sql_name;
 
 /// Marks a member among the saved tables of a capture. No table is succeeded at this LSN.
@@ -20,8 +21,6 @@ const MEMBER: Custody = Custody::Succeeded(u64::MAX);
 const MAX_MEMBERS: usize = 4096;
 /// The OID of a member that a query has missed.
 const ABSENT: u32 = 0;
-/// How the gap records of this module begin.
-pub(super) const GAP_PREFIX: &str = "rows may have been written while the publication lacked ";
 
 /// A table, a schema (no `name`), or all tables (no `schema` either).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -207,7 +206,7 @@ impl Membership {
 
 fn gap(members: &[Member], wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
     let first = members.iter().map(|it| it.verified).min()?;
-    Some((first, wal_end, format!("{GAP_PREFIX}{}", names(members.iter().map(|it| &it.scope)))))
+    Some((first, wal_end, publication_gap(&names(members.iter().map(|member| &member.scope)))))
 }
 
 fn names<'a>(scopes: impl Iterator<Item = &'a Scope>) -> String {

@@ -64,6 +64,7 @@ pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
 pub(super) use sql::{LOCK_TIMEOUT, WAL_END};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
+pub(crate) use trouble::of_encoding_error;
 pub use trouble::{Poison, StreamFailure, of_notice, of_stream_error};
 pub use watch::Watch;
 

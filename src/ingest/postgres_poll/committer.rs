@@ -129,11 +129,11 @@ impl Committer {
 
 /// Rows that stay without an error would be sent again for ever, so that is a failure too.
 fn outcome(answer: Result<Vec<Rows>, ServerError>) -> Result<(), String> {
-    let answer = answer.map_err(|error| match error.to_string() {
-        text if text.contains(sql::REWRITTEN) => "a trigger or rule rewrote a row and left it \
+    let answer = answer.map_err(|error| match error.server_text().contains(sql::REWRITTEN) {
+        true => "a trigger or rule rewrote a row and left it \
             undeleted or unprocessed, so the statement was rolled back"
             .to_owned(),
-        text => text,
+        false => error.to_string(),
     })?;
     match answer.last().and_then(|count| count.rows.first()?.first()?.as_deref()) {
         Some("0") => Ok(()),

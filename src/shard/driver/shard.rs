@@ -107,6 +107,7 @@ impl Decider for Pipeline {
         shard.feeds = self.snapshot(now);
         status.routed = self.routed(now);
         status.offsets.maps = self.feeds.offset_maps();
+        status.stop_causes = self.feeds.stop_causes();
         status.lag_times = self.feeds.lag_times(now);
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }

@@ -1,13 +1,13 @@
 //! What the control thread has found or decided for a mirror feed.
 
 use crate::config::{BadRecordPolicy, MaxConnections};
-use crate::statefile::control::Doubt;
+use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum MirrorEvent {
     /// The feed's part of the control file, with the detail of the stop. It precedes the feed.
-    Recalled { start: Option<Start>, stop: Option<(Doubt, String)> },
+    Recalled { start: Option<Start>, stop: Option<(StopCause, String)> },
     /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
     Echo(String),
     /// A lookup has shown the feed's destination with neither messages nor offsets. The topic has

@@ -14,7 +14,7 @@ use super::findings::Findings;
 use super::parts::{Flow, Parts, RECHECK_AFTER, Transition, hold};
 use super::poll::Poller;
 use super::resume::Resume;
-use super::stop::{OpenStop, doubt_of};
+use super::stop::OpenStop;
 use super::watch::Watched;
 use super::{bad_record, oversize, send};
 use crate::batch::{FeedId, SourceKey};
@@ -27,7 +27,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
-use crate::statefile::control::Doubt;
+use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
@@ -248,7 +248,7 @@ impl Feed {
                 self.leave(ctx, Stage::Waiting);
             }
             Transition::Emptied(detail) => {
-                self.resume.stop = Some(OpenStop::new(Doubt::DestinationLost, detail));
+                self.resume.stop = Some(OpenStop::new(StopCause::DestinationLost, detail));
                 self.leave(ctx, Stage::Waiting);
             }
             Transition::Recheck => self.leave(ctx, Stage::Held(now + RECHECK_AFTER)),
@@ -270,11 +270,12 @@ impl Feed {
                 let feed = self.parts.id;
                 ctx.out.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
             }
-            Transition::Fail(reason, detail) => {
-                if let Some(doubt) = doubt_of(reason.code, reason.advice) {
-                    self.resume.stop = Some(OpenStop::new(doubt, detail.clone()));
+            Transition::Fail { reason, detail, cause } => {
+                if let Some(cause) = cause {
+                    self.resume.stop = Some(OpenStop::new(cause, detail.clone()));
                 }
                 self.leave_with_error(ctx, Stage::Ended, reason, detail);
+                self.parts.health.set_stop_cause(cause);
                 if self.entry().is_some() {
                     // The error count should survive a restart.
                     self.parts.ledger.touch(ctx);
@@ -468,7 +469,7 @@ impl Feed {
         match event {
             MirrorEvent::Recalled { start, stop } => {
                 self.parts.history.start = start.filter(|_| self.entry().is_none());
-                self.resume.stop = stop.map(|(doubt, detail)| OpenStop::new(doubt, detail));
+                self.resume.stop = stop.map(|(cause, detail)| OpenStop::new(cause, detail));
             }
             MirrorEvent::Echo(detail) => self.findings.echo = Some(detail),
             MirrorEvent::DestinationEmpty(partitions) => self.findings.empty = Some(partitions),
@@ -551,6 +552,11 @@ impl Feed {
     /// What the feed waits for, if it copies a backlog as fast as it can.
     pub fn awaited(&self) -> Option<Awaited> {
         self.poller.awaited(&self.parts).filter(|_| self.stage == Stage::Copying)
+    }
+
+    /// The cause of the stop that the feed's status shows, if that stop has one.
+    pub fn stop_cause(&self) -> Option<(FeedId, StopCause)> {
+        Some((self.parts.id, self.parts.health.stop_cause()?))
     }
 
     pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use crate::config::MirrorPlan;
+use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
 pub(super) struct Health {
     condition: Condition,
+    /// Belongs to `condition`, and is cleared whenever that is replaced.
+    stop_cause: Option<StopCause>,
     /// Consecutive attempts that did not move the position.
     failures: u32,
     /// When the position last moved, or work began to wait.
@@ -24,11 +27,27 @@ pub(super) struct Health {
 impl Health {
     pub fn new(now: Now) -> Health {
         let condition = condition(reason::CONNECTING, String::new(), now);
-        Health { condition, failures: 0, moved_at: now.mono, pending: None, queued_since: None }
+        Health {
+            condition,
+            stop_cause: None,
+            failures: 0,
+            moved_at: now.mono,
+            pending: None,
+            queued_since: None,
+        }
     }
 
     pub fn set(&mut self, reason: Reason, detail: String, now: Now) {
         self.condition.update(reason, detail, now);
+        self.stop_cause = None;
+    }
+
+    pub fn set_stop_cause(&mut self, cause: Option<StopCause>) {
+        self.stop_cause = cause;
+    }
+
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        self.stop_cause
     }
 
     pub fn is(&self, reason: Reason) -> bool {

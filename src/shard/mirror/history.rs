@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use super::event::Start;
 use super::ledger::Ledger;
-use super::parts::{Flow, Parts, fail, hold};
+use super::parts::{Flow, Parts, Transition, fail, hold};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::TopicInfo;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::context::Ctx;
+use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now, UnixMicros};
@@ -167,7 +168,7 @@ impl History {
 
     /// The topic was replaced. Fails the feed or schedules a new copy, as configured.
     pub fn changed(&mut self, ledger: &mut Ledger, detail: String) -> Flow {
-        self.apply_policy(ledger, reason::HISTORY_CHANGED, detail)
+        self.apply_policy(ledger, reason::HISTORY_CHANGED, detail, None)
     }
 
     /// The topic is the same but lacks messages that were copied. The same policy applies.
@@ -178,12 +179,23 @@ impl History {
              messages that were copied, in a crash or a purge",
             UnixMicros(known)
         );
-        self.apply_policy(ledger, reason::HISTORY_LOST, detail)
+        self.apply_loss_policy(ledger, detail)
     }
 
-    pub fn apply_policy(&mut self, ledger: &mut Ledger, reason: Reason, detail: String) -> Flow {
+    /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
+    pub fn apply_loss_policy(&mut self, ledger: &mut Ledger, detail: String) -> Flow {
+        self.apply_policy(ledger, reason::HISTORY_LOST, detail, Some(StopCause::HistoryLost))
+    }
+
+    fn apply_policy(
+        &mut self,
+        ledger: &mut Ledger,
+        reason: Reason,
+        detail: String,
+        cause: Option<StopCause>,
+    ) -> Flow {
         match self.plan.on_history_changed {
-            OnHistoryChanged::Fail => return fail(reason, detail),
+            OnHistoryChanged::Fail => return Err(Transition::Fail { reason, detail, cause }),
             OnHistoryChanged::Restart => self.reset = Some(Reset::History),
         }
         ledger.explain_epoch(detail);

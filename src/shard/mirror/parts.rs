@@ -32,6 +32,7 @@ use crate::shard::pipeline::conns::{ConnOptions, Side, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::{Purpose, Waiter};
+use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -66,7 +67,7 @@ pub(super) enum Transition {
     /// Have the control thread create the destination topic again.
     Recreate,
     /// Stop until the operator restarts the source. Other feeds go on.
-    Fail(Reason, String),
+    Fail { reason: Reason, detail: String, cause: Option<StopCause> },
 }
 
 /// The result of a step. `Ok` stays in the current stage.
@@ -76,8 +77,14 @@ pub(super) fn hold<T>(reason: Reason, detail: String) -> Flow<T> {
     Err(Transition::Hold(reason, detail))
 }
 
+/// Stops the feed for a fault that the next resume would find again by itself.
 pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
-    Err(Transition::Fail(reason, detail))
+    Err(Transition::Fail { reason, detail, cause: None })
+}
+
+/// Stops the feed, and lets it resume only with proof that `cause` is gone.
+pub(super) fn fail_with_cause<T>(cause: StopCause, reason: Reason, detail: String) -> Flow<T> {
+    Err(Transition::Fail { reason, detail, cause: Some(cause) })
 }
 
 /// The records of a reply during resume. Only the framing is checked: contents are compared.

@@ -16,7 +16,7 @@ use super::history::{Reset, check_upstream, older_topic};
 use super::leader_discovery::{self, Search};
 use super::locate::{Located, StartSearch};
 use super::lookups::Lookup;
-use super::parts::{Flow, Parts, Transition, describe_failure, fail, hold};
+use super::parts::{Flow, Parts, Transition, describe_failure, fail_with_cause, hold};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::stop::{OpenStop, divergence_reason, with_loss};
@@ -30,7 +30,7 @@ use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::conns::{MAX_PARTITIONS, TOPIC_REPLY};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
-use crate::statefile::control::Doubt;
+use crate::statefile::control::StopCause;
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
@@ -280,7 +280,7 @@ impl Resume {
         }
         // Only a new destination topic resolves a divergence. A new upstream history does not.
         if let Some(detail) = self.divergence.take().filter(|_| !is_refill(parts)) {
-            return fail(reason::DIVERGED, detail);
+            return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
         }
         if info.partitions_count <= parts.partition && !parts.is_balanced() {
             let detail = format!(
@@ -336,7 +336,7 @@ impl Resume {
             return self.stop_again(parts, ctx, OpenStop::purged(parts, copied), 0);
         }
         // Nothing is compared either, so only the operator can end a stop for lost messages.
-        match self.stop.clone().filter(|it| it.doubt != Doubt::Diverged && !it.is_restarted) {
+        match self.stop.clone().filter(|it| it.cause != StopCause::Diverged && !it.is_restarted) {
             Some(stop) => self.stop_again(parts, ctx, stop, 0),
             None => self.finish(0),
         }
@@ -383,7 +383,7 @@ impl Resume {
         let is_foreign =
             end > known && tail.hole.is_none() && parts.history.reset != Some(Reset::Refill);
         if let Some(detail) = self.skipped.take_if(|_| is_foreign) {
-            return fail(reason::DIVERGED, detail);
+            return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
         }
         // A new upstream history is appended to the old copy, whose end a starting server hides.
         let follows_copy = parts.history.reset == Some(Reset::History) && self.is_same_topic(parts);
@@ -394,7 +394,7 @@ impl Resume {
         if parts.is_new_copy() {
             return self.locate(parts, ctx, end);
         }
-        let was_lost = self.stop_with(Doubt::DestinationLost).is_some() && known > 0;
+        let was_lost = self.stop_with(StopCause::DestinationLost).is_some() && known > 0;
         let is_purged = self.purge.explains(known, is_single(parts, ctx), self.has_retention);
         if end == 0 && (was_lost || is_purged) {
             return self.stop_again(parts, ctx, OpenStop::purged(parts, known), 0);
@@ -403,7 +403,7 @@ impl Resume {
         if let Some(first) = first.filter(|_| is_lost || was_lost) {
             return self.stop_again(parts, ctx, OpenStop::crashed(parts, known, first), end);
         }
-        if let Some(stop) = self.stop_with(Doubt::Diverged).filter(|it| !it.is_restarted)
+        if let Some(stop) = self.stop_with(StopCause::Diverged).filter(|it| !it.is_restarted)
             && end > known
         {
             return self.stop_again(parts, ctx, stop, end);
@@ -418,8 +418,8 @@ impl Resume {
         self.compare(parts, ctx, tail)
     }
 
-    fn stop_with(&self, doubt: Doubt) -> Option<OpenStop> {
-        self.stop.clone().filter(|stop| stop.doubt == doubt)
+    fn stop_with(&self, cause: StopCause) -> Option<OpenStop> {
+        self.stop.clone().filter(|stop| stop.cause == cause)
     }
 
     /// Applies the policy of a stop that is not over. The destination ends at `end`.
@@ -430,12 +430,12 @@ impl Resume {
         stop: OpenStop,
         end: u64,
     ) -> Flow {
-        let OpenStop { doubt, detail, .. } = self.stop.insert(stop).clone();
-        match doubt {
-            Doubt::Diverged => return fail_diverged(parts, detail, end),
-            Doubt::DestinationLost => destination_lost(parts, detail)?,
-            Doubt::HistoryLost => {
-                parts.history.apply_policy(&mut parts.ledger, reason::HISTORY_LOST, detail)?;
+        let OpenStop { cause, detail, .. } = self.stop.insert(stop).clone();
+        match cause {
+            StopCause::Diverged => return fail_diverged(parts, detail, end),
+            StopCause::DestinationLost => destination_lost(parts, detail)?,
+            StopCause::HistoryLost => {
+                parts.history.apply_loss_policy(&mut parts.ledger, detail)?;
             }
         }
         self.locate(parts, ctx, end)
@@ -445,7 +445,7 @@ impl Resume {
     /// cannot be starting or the loss is known. That one, a short log, and an empty one that a lost
     /// send may have landed in, must persist for the settle time.
     fn await_stable_end(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, end: u64, known: u64) -> Flow {
-        let is_certain = self.stop_with(Doubt::DestinationLost).is_some()
+        let is_certain = self.stop_with(StopCause::DestinationLost).is_some()
             || self.purge.has_not_crashed(is_single(parts, ctx));
         let wait = if end == 0 && ((known > 0 && !is_certain) || self.messages > 0) {
             parts.plan.reset_grace
@@ -515,7 +515,7 @@ impl Resume {
             Verdict::Equal(last) => {
                 !stop.is_over(has_match, end == known, last.is_some() || !parts.ledger.has_copies())
             }
-            Verdict::Diverged(_) => stop.doubt == Doubt::DestinationLost,
+            Verdict::Diverged(_) => stop.cause == StopCause::DestinationLost,
             _ => false,
         };
         if let Some(stop) = self.stop.clone().filter(stands) {
@@ -579,7 +579,7 @@ impl Resume {
 /// Stops the feed. The advice depends on whether `end` lies below what the destination acked.
 fn fail_diverged(parts: &Parts, detail: String, end: u64) -> Flow {
     let detail = with_loss(detail, end, parts.ledger.known_end().unwrap_or(0));
-    fail(divergence_reason(&detail), detail)
+    fail_with_cause(StopCause::Diverged, divergence_reason(&detail), detail)
 }
 
 fn is_single(parts: &Parts, ctx: &Ctx<'_>) -> bool {
@@ -589,7 +589,9 @@ fn is_single(parts: &Parts, ctx: &Ctx<'_>) -> bool {
 /// Fails the feed or schedules a refill, as configured.
 fn destination_lost(parts: &mut Parts, detail: String) -> Flow {
     match parts.plan.on_destination_lost {
-        OnDestinationLost::Fail => return fail(reason::DESTINATION_LOST, detail),
+        OnDestinationLost::Fail => {
+            return fail_with_cause(StopCause::DestinationLost, reason::DESTINATION_LOST, detail);
+        }
         OnDestinationLost::Refill => parts.history.reset = Some(Reset::Refill),
     }
     parts.ledger.explain_epoch(detail);

@@ -4,48 +4,35 @@
 //! these stops it needs proof, and without proof the stop and its policy apply again.
 
 use super::parts::Parts;
-use crate::statefile::control::Doubt;
+use crate::statefile::control::StopCause;
+use crate::statefile::markers::{is_acked_loss, mark_acked_loss};
 use crate::status::reason::{self, Reason};
-
-/// Marks the detail of a divergence with a loss. A saved stop keeps its detail, but not its advice.
-const ACKED_LOST: &str = "; acked messages are gone: ";
 
 #[derive(Clone, Debug)]
 pub(super) struct OpenStop {
-    pub doubt: Doubt,
+    pub cause: StopCause,
     pub detail: String,
     /// The operator has restarted the source since. A start of the daemon does not count.
     pub is_restarted: bool,
 }
 
-/// The doubt that a stop with this reason code and advice leaves. Every other stop follows from
-/// identities, end offsets or the next message, which the next resume reads again.
-pub(crate) fn doubt_of(code: &str, advice: &str) -> Option<Doubt> {
-    let doubts = [
-        (reason::DIVERGED, Doubt::Diverged),
-        (reason::ACKED_LOST, Doubt::Diverged),
-        (reason::DESTINATION_LOST, Doubt::DestinationLost),
-        (reason::HISTORY_LOST, Doubt::HistoryLost),
-    ];
-    doubts.into_iter().find(|(it, _)| (it.code, it.advice) == (code, advice)).map(|it| it.1)
-}
-
-/// Adds to the detail of a divergence that the destination ends below `known`, if it does.
+/// Marks the detail of a divergence as a loss if the destination's `end` is below `known`, the
+/// offset up to which it had acknowledged messages.
 pub(super) fn with_loss(detail: String, end: u64, known: u64) -> String {
-    if end >= known || detail.contains(ACKED_LOST) {
+    if end >= known {
         return detail;
     }
-    format!("{detail}{ACKED_LOST}the destination ends at offset {end}, expected {known}")
+    mark_acked_loss(detail, &format!("the destination ends at offset {end}, expected {known}"))
 }
 
-/// The reason of a divergence with this detail.
+/// Chooses the advice for a divergence, which differs if acknowledged messages were lost.
 pub(crate) fn divergence_reason(detail: &str) -> Reason {
-    if detail.contains(ACKED_LOST) { reason::ACKED_LOST } else { reason::DIVERGED }
+    if is_acked_loss(detail) { reason::ACKED_LOST } else { reason::DIVERGED }
 }
 
 impl OpenStop {
-    pub fn new(doubt: Doubt, detail: String) -> OpenStop {
-        OpenStop { doubt, detail, is_restarted: false }
+    pub fn new(cause: StopCause, detail: String) -> OpenStop {
+        OpenStop { cause, detail, is_restarted: false }
     }
 
     /// The destination is empty and ends at 0, although the copy ended at `known`.
@@ -57,17 +44,18 @@ impl OpenStop {
             "destination {name} was purged or lost everything{or_expired}: the copy of partition \
              {partition} ended at offset {known} and is empty now"
         );
-        OpenStop::new(Doubt::DestinationLost, detail)
+        OpenStop::new(StopCause::DestinationLost, detail)
     }
 
     /// The destination has skipped to offset `first`, and has no older message.
     pub fn crashed(parts: &Parts, known: u64, first: u64) -> OpenStop {
         let (name, partition) = (&parts.topic.downstream, parts.partition);
-        let detail = format!(
-            "destination {name} crashed and may have lost everything{ACKED_LOST}the copy of \
-             partition {partition} ended at offset {known}, and no message is below offset {first}"
+        let detail = format!("destination {name} crashed and may have lost everything");
+        let extent = format!(
+            "the copy of partition {partition} ended at offset {known}, and no message is below \
+             offset {first}"
         );
-        OpenStop::new(Doubt::DestinationLost, detail)
+        OpenStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
     }
 
     /// Whether the feed may copy again after a comparison that found no difference. Retention may
@@ -78,11 +66,11 @@ impl OpenStop {
     /// * `is_proven`: the destination's last message has the saved fingerprint, or nothing has been
     ///   copied yet.
     pub fn is_over(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
-        match self.doubt {
-            Doubt::HistoryLost => has_match,
+        match self.cause {
+            StopCause::HistoryLost => has_match,
             // A foreign message in the place of a lost copy leaves the end where it was.
-            Doubt::Diverged => has_match || (is_at_end && (is_proven || self.is_restarted)),
-            Doubt::DestinationLost => has_match || is_at_end,
+            StopCause::Diverged => has_match || (is_at_end && (is_proven || self.is_restarted)),
+            StopCause::DestinationLost => has_match || is_at_end,
         }
     }
 }

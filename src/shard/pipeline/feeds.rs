@@ -11,7 +11,7 @@ use crate::shard::event::{ConnFailure, ConnId};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::{FeedMaps, LagTimes};
+use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::time::{Millis, Now};
@@ -179,6 +179,10 @@ impl Feeds {
 
     pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
         self.routed.iter().copied()
+    }
+
+    pub fn stop_causes(&self) -> StopCauses {
+        self.mirrors().filter_map(Feed::stop_cause).collect()
     }
 
     pub fn offset_maps(&self) -> FeedMaps {

@@ -174,6 +174,10 @@ impl<M: Message> Message for Labelled<'_, M> {
         self.message.describe()
     }
 
+    fn describe_with_key(&self, key: &str) -> String {
+        self.message.describe_with_key(key)
+    }
+
     fn mark_held(&mut self) {
         self.message.mark_held();
     }

@@ -12,8 +12,35 @@ pub const ACCEPT: &str = "continue with <restart --accept-gap>, which records wh
 pub const RESET: &str = "forget the position with `tidegate state reset --config <config> --source \
                          <source>`<start>";
 
+/// How far an operator is advised to advance the slot, to pass a transaction that cannot be read.
+#[derive(Clone, Copy, Debug)]
+pub enum SkipTarget {
+    /// The end of the WAL, because nothing says which transaction it is.
+    EndOfWal,
+    /// This position, which is just after the transaction's commit.
+    EndOfTransaction(Lsn),
+    /// The end of the transaction that contains the change at this position.
+    TransactionOfChange(Lsn),
+}
+
+impl SkipTarget {
+    /// The narrowest target, given the transaction's `end` or one `change` in it, if known.
+    pub fn narrowest(end: Option<Lsn>, change: Option<Lsn>) -> SkipTarget {
+        let by_change = change.map(SkipTarget::TransactionOfChange);
+        end.map(SkipTarget::EndOfTransaction).or(by_change).unwrap_or(SkipTarget::EndOfWal)
+    }
+
+    pub fn advice(self) -> String {
+        match self {
+            SkipTarget::EndOfWal => SKIP.to_owned(),
+            SkipTarget::EndOfTransaction(end) => skip_to(&format!("'{end}'")),
+            SkipTarget::TransactionOfChange(change) => skip_to(&end_of_transaction(change)),
+        }
+    }
+}
+
 /// Passes a transaction that cannot be read, if nothing says which one it is.
-pub const SKIP: &str = "changing the row or the publication does not change the WAL: skip to its \
+const SKIP: &str = "changing the row or the publication does not change the WAL: skip to its \
     end with `SELECT pg_replication_slot_advance('<slot>', pg_current_wal_lsn())` (on a standby \
     with pg_last_wal_replay_lsn(); the LSN of the transaction's commit skips less), copy the \
     skipped rows by hand, and continue with <restart --accept-gap>";

@@ -3,7 +3,7 @@
 //! Messages are in the language of `lc_messages`, which only a superuser may set, so the
 //! classification relies on the SQLSTATE and the routine.
 
-use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SKIP};
+use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SkipTarget};
 use crate::ingest::postgres::finding::{Finding, is_in_recovery};
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
@@ -18,9 +18,12 @@ pub enum StreamFailure {
 
 /// Classifies the error that ended a stream of `slot`.
 pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
-    let said = error.to_string();
+    if let Some(finding) = of_encoding_error(slot, error, SkipTarget::EndOfWal) {
+        return StreamFailure::Stop(finding);
+    }
+    let server_text = error.server_text();
     let stop = |code, wanted: &str, fix: &str| {
-        StreamFailure::Stop(Finding::refusal(code, format!("slot {slot:?}: {said}"), wanted, fix))
+        StreamFailure::Stop(Finding::refusal(code, format!("slot {slot:?}: {error}"), wanted, fix))
     };
     match error.code.as_str() {
         "42704" if is_of_publication(error) => stop(
@@ -31,10 +34,11 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
         "42704" => {
             stop("slot_missing", "the slot that was read before", &format!("{ACCEPT}; or {RESET}"))
         }
-        "55000" if is_lost(&said) => {
-            stop("slot_lost", "a slot whose WAL is still retained", &fixes::invalidated(&said))
-        }
-        "22021" => stop("encoding", "text in the encoding of the database", SKIP),
+        "55000" if is_lost(&server_text) => stop(
+            "slot_lost",
+            "a slot whose WAL is still retained",
+            &fixes::invalidated(&server_text),
+        ),
         "42501" => stop(
             "privilege_missing",
             "the REPLICATION attribute",
@@ -42,6 +46,18 @@ pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
         ),
         _ => StreamFailure::Retry(Finding::of_error(&format!("slot {slot:?}"), error)),
     }
+}
+
+/// The finding for a row whose text is invalid in the database's encoding, if `error` reports one.
+pub(crate) fn of_encoding_error(
+    slot: &str,
+    error: &ServerError,
+    skip: SkipTarget,
+) -> Option<Finding> {
+    let wanted = "text in the encoding of the database";
+    (error.code == "22021").then(|| {
+        Finding::refusal("encoding", format!("slot {slot:?}: {error}"), wanted, skip.advice())
+    })
 }
 
 /// A notice that means lost changes: Postgres 18 skips what it cannot decode, and only warns.
@@ -64,8 +80,10 @@ fn is_of_publication(notice: &Notice) -> bool {
 
 /// Matches only the English message. In other languages the stream is retried, and set-up finds the
 /// lost slot in the catalog.
-fn is_lost(said: &str) -> bool {
-    ["reserved size", "invalidated", "can no longer"].iter().any(|words| said.contains(words))
+fn is_lost(server_text: &str) -> bool {
+    ["reserved size", "invalidated", "can no longer"]
+        .iter()
+        .any(|words| server_text.contains(words))
 }
 
 /// Detects an error that recurs at the same LSN, which indicates a row that the server cannot send.
@@ -81,6 +99,16 @@ pub const POISON_TIMES: u32 = 5;
 impl Poison {
     /// Records that the stream ended with `error`, with nothing received after `at`.
     pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<Finding> {
+        self.count_server_error(error, at, SkipTarget::EndOfWal)
+    }
+
+    /// Like [`Poison::failed`], with the advice to advance the slot to `skip`.
+    pub(crate) fn count_server_error(
+        &mut self,
+        error: &ServerError,
+        at: Lsn,
+        skip: SkipTarget,
+    ) -> Option<Finding> {
         self.count(error.code.clone(), at);
         // Connection, resource and recovery errors are transient.
         let class = error.code.get(..2).unwrap_or_default();
@@ -92,12 +120,22 @@ impl Poison {
             "poison_row",
             format!("the same error occurred {} times after {at}: {error}", self.times),
             "a transaction that the server can send",
-            SKIP,
+            skip.advice(),
         ))
     }
 
     /// Records that the data after `at` failed to decode with `error`.
     pub fn unreadable(&mut self, error: &str, at: Lsn) -> Option<Finding> {
+        self.count_decoding_error(error, at, SkipTarget::EndOfWal)
+    }
+
+    /// Like [`Poison::unreadable`], with the advice to advance the slot to `skip`.
+    pub(crate) fn count_decoding_error(
+        &mut self,
+        error: &str,
+        at: Lsn,
+        skip: SkipTarget,
+    ) -> Option<Finding> {
         self.count(error.to_owned(), at);
         (self.times >= POISON_TIMES).then(|| {
             Finding::refusal(
@@ -109,7 +147,8 @@ impl Poison {
                 "a replication stream that can be decoded",
                 format!(
                     "check any proxy between the daemon and the server; or, if the data is the \
-                     cause, {SKIP}"
+                     cause, {}",
+                    skip.advice()
                 ),
             )
         })

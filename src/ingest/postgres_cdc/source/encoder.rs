@@ -477,8 +477,12 @@ impl Message for RowMessage<'_, '_, '_> {
     fn describe(&self) -> String {
         match self.key().as_slice() {
             b"null" => describe(self.row),
-            key => format!("{}, key {}", describe(self.row), shortened(key)),
+            key => self.describe_with_key(&shortened(key)),
         }
+    }
+
+    fn describe_with_key(&self, key: &str) -> String {
+        format!("{}, key {key}", describe(self.row))
     }
 
     fn mark_held(&mut self) {

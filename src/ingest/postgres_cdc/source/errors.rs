@@ -2,23 +2,22 @@
 
 use crate::ingest::postgres::columns::redact;
 use crate::ingest::postgres::errors::refused;
+use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::StreamError;
-use crate::ingest::postgres_cdc::setup::{Poison, StreamFailure, fixes, of_stream_error};
+use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
+use crate::ingest::postgres_cdc::setup::{
+    Poison, StreamFailure, of_encoding_error, of_stream_error,
+};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
-use crate::status::reason;
+use crate::status::reason::{self, Reason};
 
-/// Narrows the advice to skip WAL down to one transaction: the one that ends at `end`, or else the
-/// one with the `change`. Earlier ones are delivered first, since the advice would skip them too.
-pub(super) fn skip_one(error: SourceError, end: Option<Lsn>, change: Option<Lsn>) -> SourceError {
-    match error {
-        SourceError::Fatal(reason, detail) if detail.contains(fixes::SKIP) => {
-            let end = end.map(|end| format!("'{end}'")).or(change.map(fixes::end_of_transaction));
-            let fix = end.map_or(fixes::SKIP.to_owned(), |end| fixes::skip_to(&end));
-            SourceError::BadMessage(reason, detail.replace(fixes::SKIP, &fix))
-        }
-        other => other,
-    }
+/// A finding that advises skipping a transaction. The feed delivers the earlier transactions before
+/// it stops, because advancing the slot would skip them too.
+fn unreadable_transaction(finding: &Finding) -> SourceError {
+    let (reason, detail) =
+        finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
+    SourceError::BadMessage(reason, detail)
 }
 
 /// Errors of the replication stream. One that recurs at the same position stops the source.
@@ -33,9 +32,16 @@ pub(super) struct StreamErrors {
 
 impl StreamErrors {
     /// The server has refused START_REPLICATION, or has ended the stream with an error.
-    pub fn of_server(&mut self, slot: &str, error: &ServerError, at: Lsn) -> SourceError {
-        if let Some(finding) = self.poison.failed(error, at) {
-            return refused(finding);
+    pub fn of_server(
+        &mut self,
+        slot: &str,
+        error: &ServerError,
+        at: Lsn,
+        skip: SkipTarget,
+    ) -> SourceError {
+        let recurring = self.poison.count_server_error(error, at, skip);
+        if let Some(finding) = recurring.or_else(|| of_encoding_error(slot, error, skip)) {
+            return unreadable_transaction(&finding);
         }
         match of_stream_error(slot, error) {
             StreamFailure::Stop(finding) => refused(finding),
@@ -46,17 +52,19 @@ impl StreamErrors {
     }
 
     /// A message of the stream cannot be decoded or accepted.
-    pub fn of_message(&mut self, error: &StreamError, at: Lsn) -> SourceError {
+    pub fn of_message(&mut self, error: &StreamError, at: Lsn, skip: SkipTarget) -> SourceError {
         let detail = match self.hides_values {
             true => redact::stream_error(error.clone()).to_string(),
             false => error.to_string(),
         };
         self.needs_text |= matches!(error, StreamError::NoBinaryForm { .. });
         match error {
-            _ if error.is_transient() => match self.poison.unreadable(&detail, at) {
-                Some(finding) => refused(finding),
-                None => SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail),
-            },
+            _ if error.is_transient() => {
+                match self.poison.count_decoding_error(&detail, at, skip) {
+                    Some(finding) => unreadable_transaction(&finding),
+                    None => SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail),
+                }
+            }
             _ => SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail),
         }
     }

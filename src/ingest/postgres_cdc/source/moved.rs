@@ -52,6 +52,10 @@ impl<'r, 's, 'a> Message for MovedRow<'r, 's, 'a> {
         format!("moved {}", self.0.describe())
     }
 
+    fn describe_with_key(&self, key: &str) -> String {
+        format!("moved {}", self.0.describe_with_key(key))
+    }
+
     fn mark_held(&mut self) {
         self.0.mark_held();
     }

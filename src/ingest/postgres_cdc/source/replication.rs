@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use super::encoder::RowEncoder;
-use super::errors::{self, StreamErrors};
+use super::errors::StreamErrors;
 use super::progress::{Abandonable, Progress};
 use super::reader::{Next, ReadError, Reader, Signal};
 use super::sessions::{Query, Sessions};
@@ -20,6 +20,7 @@ use crate::ingest::postgres::errors::change_lsn;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::shapes::Shapes;
 use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
+use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::ingest::postgres_cdc::{Position, StreamError};
 use crate::ingest::source::{Polled, SourceError};
@@ -57,10 +58,10 @@ impl Replication {
 
     /// The server has refused START_REPLICATION, or has ended the stream with an error.
     pub fn stream_error(&mut self, error: &ServerError) -> SourceError {
-        let failed = self.errors.of_server(&self.slot.entry.slot, error, self.progress.received());
         let change = error.0.where_.as_deref().and_then(change_lsn);
         let change = change.filter(|_| !self.slot.reads_lines());
-        errors::skip_one(failed, self.reader.stream.behind_open(), change)
+        let skip = SkipTarget::narrowest(self.reader.stream.behind_open(), change);
+        self.errors.of_server(&self.slot.entry.slot, error, self.progress.received(), skip)
     }
 
     /// Appends rows until the batch must be sealed or the input is used up.
@@ -182,8 +183,8 @@ impl Replication {
                     let (reason, detail) = self.slot.dispute(*oid, &now, &error.to_string());
                     return SourceError::BadMessage(reason, detail);
                 }
-                let failed = self.errors.of_message(&error, self.progress.received());
-                errors::skip_one(failed, self.reader.stream.behind_open(), None)
+                let skip = SkipTarget::narrowest(self.reader.stream.behind_open(), None);
+                self.errors.of_message(&error, self.progress.received(), skip)
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres::errors::{disconnected, refused};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres_cdc::membership::{GAP_PREFIX, Membership};
+use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::{Roster, Selection};
 use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
@@ -23,6 +23,7 @@ use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished,
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
+use crate::statefile::markers::is_publication_gap;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
 use crate::status::advice::with_fix;
 use crate::status::outcomes::Outcome;
@@ -221,7 +222,7 @@ impl Slot {
     /// A publication that was created again is first noticed by its members, and then by a stream
     /// that fails. That is one gap.
     fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
-        let is_same = |it: &mut LsnGap| it.why.starts_with(GAP_PREFIX) && it.last > gap.first.0;
+        let is_same = |saved: &mut LsnGap| is_publication_gap(saved) && saved.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
         if let Some(earlier) = self.entry.gaps.pop_if(is_same) {
             self.entry.counters.gaps = self.entry.counters.gaps.saturating_sub(1);

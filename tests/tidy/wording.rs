@@ -1,0 +1,125 @@
+//! Keeps decisions from reading a text that is meant for people, so that any message can be
+//! reworded without changing what the program does.
+//!
+//! The rule goes by names. It finds a search in, or a comparison with a fixed text of, anything
+//! called `advice`, `detail`, `why` and so on, and a search in the result of `to_string()`. Text
+//! that a server or a protocol defines has other names, such as `message` and `server_text`.
+
+use super::source::{Source, is_word};
+use super::{assert_none, sources};
+
+/// The names of variables and fields that hold text for people.
+const PROSE: [&str; 8] =
+    ["advice", "detail", "why", "fix", "seen", "found", "wanted", "last_error"];
+/// These names also hold collections and numbers, so only a search for a literal counts.
+const AMBIGUOUS: [&str; 3] = ["seen", "found", "wanted"];
+const SEARCHES: [&str; 9] = [
+    "contains",
+    "starts_with",
+    "ends_with",
+    "strip_prefix",
+    "strip_suffix",
+    "split_once",
+    "rsplit_once",
+    "find",
+    "rfind",
+];
+
+/// The files that may read such text, each with the reason why rewording cannot affect it.
+const ALLOWED: [(&str, &str); 4] = [
+    ("src/fuzz/gateway.rs", "it asserts what a message says, as a test does"),
+    ("src/statefile/markers.rs", "its phrases are part of the file formats"),
+    ("src/status/advice.rs", "it turns templates into text, and decides nothing else"),
+    ("/remote/tables.rs", "it avoids printing the same advice twice"),
+];
+
+#[test]
+fn no_decision_reads_a_text_for_people() {
+    let mut wrong = Vec::new();
+    for file in sources().iter().filter(|file| !file.is_test()) {
+        if ALLOWED.iter().any(|(path, _)| file.path.ends_with(path)) {
+            continue;
+        }
+        for line in readings_of_prose(file) {
+            wrong.push(format!("{}:{line}: decide by a type, not by a message", file.path));
+        }
+    }
+    assert_none(&wrong);
+}
+
+#[test]
+fn the_rule_finds_searches_and_comparisons_of_messages() {
+    let count = |code: &str| readings_of_prose(&Source::new("src/example.rs", code)).len();
+    for code in [
+        "if detail.contains(MARKER) {}",
+        "gap.why.starts_with(PREFIX)",
+        "stop\n    .detail\n    .as_str()\n    .ends_with(\"gone\")",
+        "error.to_string().contains(\"refused\")",
+        "finding.seen.contains(\"lost\")",
+        "why.split_once(\"the user lacks \")",
+        "if why == UNDER_WAY {}",
+        "condition.detail != \"paused\"",
+        "template == reason::DIVERGED.advice",
+        "condition.advice == other",
+        "(known.code, known.advice) == (code, advice)",
+    ] {
+        assert_eq!(count(code), 1, "{code}");
+    }
+    for code in [
+        "error.message.contains(\"recovery\")",
+        "seen.contains(&inode)",
+        "if why == Stop::Drain {}",
+        "if known.detail != detail {}",
+        "if seen == HEADER_LEN {}",
+        "// detail.contains(MARKER)",
+        "let text = \"detail.contains(MARKER)\";",
+        "prefix.starts_with(\"a\")",
+    ] {
+        assert_eq!(count(code), 0, "{code}");
+    }
+}
+
+/// The lines on which shipped code searches or compares a text for people.
+fn readings_of_prose(file: &Source) -> Vec<usize> {
+    let code = &file.shipped;
+    let mut lines = Vec::new();
+    for name in PROSE.into_iter().chain(["to_string()"]) {
+        for (at, _) in code.match_indices(name) {
+            let (before, after) = (&code[..at], &code[at + name.len()..]);
+            if before.ends_with(is_word) || after.starts_with(is_word) {
+                continue;
+            }
+            let after: String = after.chars().filter(|c| !c.is_whitespace()).take(80).collect();
+            let after = after.trim_start_matches(".as_str()");
+            if is_searched(name, after) || is_compared(name, before, after) {
+                lines.push(file.line(at));
+            }
+        }
+    }
+    lines.sort_unstable();
+    lines.dedup();
+    lines
+}
+
+fn is_searched(name: &str, after: &str) -> bool {
+    let Some((method, argument)) = after.strip_prefix('.').and_then(|call| call.split_once('('))
+    else {
+        return false;
+    };
+    SEARCHES.contains(&method) && (!AMBIGUOUS.contains(&name) || argument.starts_with('"'))
+}
+
+/// Advice is never compared. Other text may be compared with its earlier value, to notice a change.
+fn is_compared(name: &str, before: &str, after: &str) -> bool {
+    let operators = ["==", "!="];
+    let after = after.trim_start_matches(')');
+    let other = operators.iter().find_map(|operator| after.strip_prefix(operator));
+    if name == "advice" {
+        let before = before.trim_end_matches(|c| is_word(c) || c == '.' || c == ':').trim_end();
+        return other.is_some() || operators.iter().any(|operator| before.ends_with(operator));
+    }
+    let Some(other) = other else { return false };
+    let word: String = other.chars().take_while(|c| is_word(*c)).collect();
+    let is_constant = word.len() > 1 && word.chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    other.starts_with('"') || (is_constant && !AMBIGUOUS.contains(&name))
+}
