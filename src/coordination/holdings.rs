@@ -77,14 +77,23 @@ impl Holdings {
     }
 
     pub fn add(&mut self, unit: Unit, claimed_at: Revision, record: Option<Record>) {
-        let (stage, written_at, is_unwritten, is_queued) = (Stage::Running, 0, false, false);
-        let holding = Holding { claimed_at, written_at, stage, record, is_unwritten, is_queued };
+        assert!(!self.units.contains_key(&unit), "{unit} is assigned to this member twice");
+        let holding = Holding {
+            claimed_at,
+            written_at: 0,
+            stage: Stage::Running,
+            record,
+            is_unwritten: false,
+            is_queued: false,
+        };
         self.units.insert(unit, holding);
     }
 
     /// Returns the saves that were waiting for the unit.
     pub fn remove(&mut self, unit: &Unit) -> impl Iterator<Item = SaveId> {
-        self.units.remove(unit);
+        let stage = self.units.remove(unit).map(|holding| holding.stage);
+        let is_running = matches!(stage, Some(Stage::Running | Stage::Stopping));
+        assert!(!is_running, "{unit} is forgotten while it still runs on this member");
         self.urgent.remove(unit);
         self.in_flight.retain(|(other, _)| other != unit);
         self.saves.extract_if(.., move |(_, awaited)| awaited.contains(unit)).map(|(id, _)| id)
@@ -219,6 +228,8 @@ impl Holdings {
             };
             holding.written_at = revision;
             if is_release {
+                let has_stopped = matches!(holding.stage, Stage::Stopped | Stage::Released);
+                assert!(has_stopped, "{unit} was released although it had not stopped");
                 holding.stage = Stage::Released;
             }
             if !self.urgent.contains(&unit) {
