@@ -15,7 +15,7 @@ use crate::config::{Config, SystemSecrets};
 use crate::status::advice::{Advisor, Names};
 use crate::status::reason::{NAMED, VARIANTS};
 
-const MIRROR_CODE: &str = "shard/mirror control/provision control/provisioning.rs \
+const MIRROR_CODE: &str = "shard/mirror control/provision \
     control/discovery control/offsets control/bandwidth.rs control/foreign_nodes.rs";
 /// Reasons that the code of all kinds gives only to mirrors, to routed sources, or to every source.
 const MIRRORS: &str = "CUT_OVER CUTTING_OVER TOPIC_CUT_OVER";

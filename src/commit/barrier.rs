@@ -1,7 +1,7 @@
 //! The ack barrier of one routed feed: which batches are sealed, acked, durable and committed.
 //!
-//! Each of the four is a batch number below which the state holds for every batch. The barrier
-//! asserts I1, committed ≤ durable ≤ acked ≤ sealed, whenever one of them moves.
+//! Each of these four marks is a batch number: every batch below it has reached that state.
+//! Whenever a mark moves, the barrier asserts I1, which is committed ≤ durable ≤ acked ≤ sealed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The most pending batches that are timed. While one destination fails, the others go on and
-/// batches pile up without limit (I5).
+/// The most unacked batches whose latency is measured (I5). While one destination fails, the others
+/// go on, so the number of unacked batches has no limit of its own.
 const MAX_TIMED: usize = 4096;
 
 /// Batches of one feed are numbered from 0 in the order in which they are sealed.
@@ -28,7 +28,7 @@ impl Durable {
     }
 }
 
-/// The barrier.
+/// The four marks of one routed feed, and the save and the commit that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Barrier {
     sealed: BatchId,
@@ -37,13 +37,13 @@ pub(crate) struct Barrier {
     committed: BatchId,
     /// Sealed batches that are not acked.
     pending: Range<BatchId>,
-    /// The seal times of those that have messages.
+    /// When each unacked batch with messages was sealed.
     timed: VecDeque<(BatchId, Millis)>,
-    /// The save in progress: what it covers, and when it began.
+    /// The save in progress: the batch number below which it covers everything, and when it began.
     saving: Option<(BatchId, Millis)>,
-    /// A save has finished that no commit covers yet.
+    /// Whether a save has finished whose checkpoint is not yet committed to the source.
     needs_commit: bool,
-    /// What the commit in progress covers.
+    /// The batch number below which the commit in progress covers everything.
     committing: Option<BatchId>,
     moved_at: Millis,
     failures: u32,
@@ -58,24 +58,28 @@ impl Barrier {
         assert!(id >= self.sealed, "I1: batch {id} is sealed twice: {self:?}");
         // Time without pending work does not count as a stall.
         if self.pending.is_empty() {
-            (self.moved_at, self.pending.start) = (now, id);
+            self.moved_at = now;
+            self.pending.start = id;
         }
-        (self.sealed, self.pending.end) = (id + 1, id + 1);
+        self.sealed = id + 1;
+        self.pending.end = id + 1;
         if has_messages && self.timed.len() < MAX_TIMED {
             self.timed.push_back((id, now));
         }
     }
 
-    /// Passes the batches below `complete`, and reports how long each one with messages took.
-    /// Returns the new acked number if it moved.
+    /// Marks the batches below `complete` as acked, and calls `took` with the latency of each one
+    /// that has messages. Returns the new acked mark if it moved.
     pub fn ack(
         &mut self,
         now: Millis,
         complete: BatchId,
         mut took: impl FnMut(Duration),
     ) -> Option<BatchId> {
-        let below = Some(complete.min(self.pending.end)).filter(|it| *it > self.pending.start)?;
-        (self.acked, self.pending.start) = (below, below);
+        let below =
+            Some(complete.min(self.pending.end)).filter(|below| *below > self.pending.start)?;
+        self.acked = below;
+        self.pending.start = below;
         while let Some((_, sealed_at)) = self.timed.pop_front_if(|(id, _)| *id < below) {
             took(now.since(sealed_at));
         }
@@ -89,16 +93,18 @@ impl Barrier {
         self.timed.clear();
     }
 
-    /// A save of the acked position begins.
+    /// Records that a save of the acked position begins, and returns the acked mark.
     pub fn begin_save(&mut self, now: Millis) -> BatchId {
         self.saving = Some((self.acked, now));
         self.acked
     }
 
-    /// The save has ended. Returns how long it took if it succeeded.
+    /// Records the end of the save. If it succeeded, moves the durable mark and returns how long
+    /// the save took.
     pub fn end_save(&mut self, now: Millis, is_durable: bool) -> Option<Duration> {
         let (below, began_at) = self.saving.take().filter(|_| is_durable)?;
-        (self.durable, self.needs_commit) = (below, true);
+        self.durable = below;
+        self.needs_commit = true;
         self.check();
         Some(now.since(began_at))
     }
@@ -112,7 +118,8 @@ impl Barrier {
         Some(Durable(self.durable))
     }
 
-    /// The commit in progress has ended. One that failed or was interrupted is due again.
+    /// Records the end of the commit in progress. A commit that failed or was interrupted becomes
+    /// due again.
     pub fn end_commit(&mut self, is_done: bool) {
         match self.committing.take() {
             Some(below) if is_done => self.committed = below,
@@ -129,9 +136,10 @@ impl Barrier {
         self.committing.is_some()
     }
 
-    /// The position has moved, which ends a series of failures.
+    /// Records that the position has moved, which resets the count of failures.
     pub fn record_progress(&mut self, now: Millis) {
-        (self.moved_at, self.failures) = (now, 0);
+        self.moved_at = now;
+        self.failures = 0;
     }
 
     /// Counts a failed send, save or reconnect, if a batch is waiting for it.

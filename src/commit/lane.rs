@@ -1,11 +1,12 @@
-//! Group commit of one source's state file on one shard.
+//! Schedules the saves of one source's state file on one shard, so that the changes of all its
+//! feeds share one write (a group commit).
 //!
-//! Feeds mark themselves dirty. A save includes all changes so far, and changes during a save go
-//! into the next one. A *barrier* is a save that a feed waits for (a gap, a new epoch, the first
-//! position). It starts at once unless the file is large ([`ENTRIES_PER_MS`]). Other saves start
-//! `interval` apart, and at least [`PACE`] times the last save's duration apart, up to
-//! [`PACE_LONGEST`], so that they do not keep the disk busy. Generations only grow, also across
-//! failed saves (I4).
+//! A feed marks the lane when its position moves. A save includes all changes so far, and changes
+//! during a save go into the next one. A *barrier* is a save that a feed must wait for before it
+//! sends, for example after a gap or a new epoch. It starts at once unless the file is large
+//! ([`ENTRIES_PER_MS`]). Other saves start at least `interval` apart, and further apart on a slow
+//! disk ([`PACE`]). Each save has a higher *generation* than the one before, even if that one
+//! failed (I4).
 
 use std::time::Duration;
 
@@ -24,8 +25,9 @@ pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 pub const PACE: u32 = 32;
 /// The longest wait that [`PACE`] may cause, because a crash repeats what was acked meanwhile.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
-/// Barriers are 1 ms apart per this many entries, but no further than other saves. Every save
-/// writes all entries, so the number of saves must not grow with the feeds that start.
+/// Barriers start 1 ms apart for every this many entries in the file, but never further apart than
+/// other saves. Each save writes all entries, so thousands of starting feeds must not cause a save
+/// each.
 pub const ENTRIES_PER_MS: usize = 8;
 
 /// Schedules the saves of one state file.
@@ -33,13 +35,15 @@ pub const ENTRIES_PER_MS: usize = 8;
 pub struct Lane {
     interval: Duration,
     /// How long the last save took.
-    took: Duration,
+    last_save_duration: Duration,
     /// The minimum time from the start of the last save to the start of a barrier.
     barrier_gap: Duration,
+    /// The generation of the latest save that was started.
     generation: u64,
+    /// The generation of the latest save that succeeded.
     durable: u64,
-    dirty: bool,
-    urgent: bool,
+    has_unsaved_changes: bool,
+    has_barrier: bool,
     last_start: Option<Millis>,
     /// The positions in the running save, whose generation is `generation`.
     in_flight: Option<Vec<(FeedId, u64)>>,
@@ -52,11 +56,11 @@ pub struct Lane {
 /// The result of a save.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Saved {
-    /// These positions are on disk now.
+    /// The save has succeeded, so these positions of the feeds are on disk.
     Durable(Vec<(FeedId, u64)>),
-    /// Nothing changed on disk; a new file is tried later.
+    /// The save has failed, and will be tried again with a new generation.
     Failed,
-    /// Not the save that is in flight.
+    /// The result belongs to another save than the one in flight, and was ignored.
     Unexpected,
 }
 
@@ -66,12 +70,12 @@ impl Lane {
     pub fn new(interval: Duration, generation: u64) -> Lane {
         Lane {
             interval,
-            took: Duration::ZERO,
+            last_save_duration: Duration::ZERO,
             barrier_gap: Duration::ZERO,
             generation,
             durable: generation,
-            dirty: false,
-            urgent: false,
+            has_unsaved_changes: false,
+            has_barrier: false,
             last_start: None,
             in_flight: None,
             retry_at: None,
@@ -88,13 +92,13 @@ impl Lane {
 
     /// Records that a position moved.
     pub fn mark(&mut self) {
-        self.dirty = true;
+        self.has_unsaved_changes = true;
     }
 
     /// Requests an urgent save, and returns the generation to wait for.
     pub fn barrier(&mut self) -> u64 {
-        self.dirty = true;
-        self.urgent = true;
+        self.has_unsaved_changes = true;
+        self.has_barrier = true;
         self.generation + 1
     }
 
@@ -113,33 +117,34 @@ impl Lane {
         self.backoff.failures() > 0
     }
 
-    /// Saves that succeeded and failed.
+    /// The numbers of saves that have succeeded and that have failed.
     pub fn totals(&self) -> (u64, u64) {
         (self.saves, self.failures)
     }
 
     /// Whether no save is pending or running.
     pub fn is_quiet(&self) -> bool {
-        !self.dirty && self.in_flight.is_none()
+        !self.has_unsaved_changes && self.in_flight.is_none()
     }
 
     /// When to call [`Lane::start`] next, if a save is pending.
     pub fn due_at(&self) -> Option<Millis> {
-        if !self.dirty || self.in_flight.is_some() {
+        if !self.has_unsaved_changes || self.in_flight.is_some() {
             return None;
         }
         if let Some(at) = self.retry_at {
             return Some(at);
         }
-        let usual = self.interval.max(pace(self.took));
+        let usual = self.interval.max(pace(self.last_save_duration));
         match self.last_start {
-            Some(last) if !self.urgent => Some(last + usual),
+            Some(last) if !self.has_barrier => Some(last + usual),
             Some(last) if !self.barrier_gap.is_zero() => Some(last + self.barrier_gap.min(usual)),
             _ => Some(Millis(0)),
         }
     }
 
-    /// Starts a save if one is due: returns its generation. `positions` is read only then.
+    /// Starts a save if one is due, and returns its generation. `positions` is called only in that
+    /// case.
     pub fn start(
         &mut self,
         now: Millis,
@@ -149,8 +154,8 @@ impl Lane {
             return None;
         }
         self.generation += 1;
-        self.dirty = false;
-        self.urgent = false;
+        self.has_unsaved_changes = false;
+        self.has_barrier = false;
         self.retry_at = None;
         self.last_start = Some(now);
         let positions = positions();
@@ -164,27 +169,28 @@ impl Lane {
         &mut self,
         now: Millis,
         generation: u64,
-        good: bool,
+        is_durable: bool,
         rng: &mut fastrand::Rng,
     ) -> Saved {
         let Some(positions) = self.in_flight.take_if(|_| generation == self.generation) else {
             return Saved::Unexpected;
         };
-        if good {
+        if is_durable {
             assert!(
                 generation > self.durable,
                 "I4: generation {generation} after {}",
                 self.durable
             );
             self.durable = generation;
-            self.took = self.last_start.map_or(Duration::ZERO, |start| now.since(start));
+            self.last_save_duration =
+                self.last_start.map_or(Duration::ZERO, |start| now.since(start));
             self.backoff.reset();
             self.saves += 1;
             return Saved::Durable(positions);
         }
         // The next save includes the changes of the failed one. Any later generation satisfies a
         // barrier that waited for it.
-        self.dirty = true;
+        self.has_unsaved_changes = true;
         self.failures += 1;
         self.retry_at = Some(now + self.backoff.failed(rng));
         Saved::Failed

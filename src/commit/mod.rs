@@ -1,5 +1,6 @@
-//! From an ack to a commit. The [`barrier`] tracks the batches of a routed feed and asserts I1, the
-//! [`lane`] turns acked positions into group-committed saves, and [`policy`] decides on retries.
+//! What happens between the destination's ack and the point at which upstream may forget a message.
+//! [`lane`] schedules the saves of acked positions, [`barrier`] tracks how far the batches of a
+//! routed feed have come, and [`policy`] decides when a failure is retried.
 
 pub(crate) mod barrier;
 pub mod lane;

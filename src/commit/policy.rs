@@ -18,14 +18,14 @@ pub(crate) struct CommitPolicy {
     threshold: u32,
     degraded_after: Duration,
     backoff: Backoff,
-    failing: Option<Failing>,
+    failing: Option<FailingCommits>,
 }
 
 /// A series of failed commits.
 #[derive(Debug)]
-struct Failing {
+struct FailingCommits {
     since: Millis,
-    /// `None`: the source has stopped.
+    /// When to try the commit again, or `None` if the source has stopped.
     retry_at: Option<Millis>,
     error: String,
 }
@@ -37,7 +37,7 @@ impl CommitPolicy {
         CommitPolicy { mode, threshold, degraded_after, backoff, failing: None }
     }
 
-    /// A plug-in's mode is known only once it is loaded.
+    /// Changes the mode. A plug-in's mode is known only once the plug-in is loaded.
     pub fn set_mode(&mut self, mode: SourceMode) {
         self.mode = mode;
     }
@@ -58,19 +58,20 @@ impl CommitPolicy {
             SourceMode::Opaque => None,
         };
         let since = self.failing.as_ref().map_or(now, |failing| failing.since);
-        self.failing = Some(Failing { since, retry_at, error });
+        self.failing = Some(FailingCommits { since, retry_at, error });
         retry_at.is_some()
     }
 
-    /// A commit has succeeded, or an operator has restarted the source.
+    /// Forgets the failures, after a successful commit or an operator's restart.
     pub fn reset(&mut self) {
         self.backoff.reset();
         self.failing = None;
     }
 
-    /// Since when commits fail and the last error, once the source counts as `Degraded`.
+    /// If the source counts as `Degraded`, returns since when its commits have failed, and the last
+    /// error.
     pub fn degraded(&self, now: Millis) -> Option<(Millis, &str)> {
-        let Failing { since, error, .. } = self.failing.as_ref()?;
+        let FailingCommits { since, error, .. } = self.failing.as_ref()?;
         let is_degraded =
             self.backoff.failures >= self.threshold || now.since(*since) > self.degraded_after;
         is_degraded.then_some((*since, error))
@@ -82,7 +83,8 @@ pub(crate) fn doubled(first: Duration, longest: Duration, times: u32) -> Duratio
     first.saturating_mul(1 << times.min(20)).min(longest)
 }
 
-/// Takes off up to a quarter, so that operations that failed together do not retry together.
+/// Shortens `wait` by a random part of up to a quarter, so that operations that failed together do
+/// not retry together.
 pub(crate) fn jittered(wait: Duration, rng: &mut fastrand::Rng) -> Duration {
     wait - wait.mul_f64(rng.f64() / 4.0)
 }

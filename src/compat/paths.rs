@@ -47,7 +47,7 @@ pub mod loopback { pub use crate::loopback::InProcessBroker as Inside; }
 pub mod shard {
     pub mod ballot { pub use crate::shard::cluster::quorum::{EndOffsetQuery as Inquiry, Shown,
         Silence, heard, highest, stranger}; }
-    pub mod large_slot { pub use crate::control::large_slot::LargeSlot; }
+    pub mod large_slot { pub use crate::control::oversize_permit::OversizePermit as LargeSlot; }
     pub mod nodes { pub use crate::shard::cluster::nodes::{Heard, MOST_HOPS, Nodes, Voters,
         address_of}; }
     pub mod order { pub use crate::shard::admin_command::{Abandon, Action, Answer, AdminRequest as

@@ -1,8 +1,9 @@
 //! Divides a mirror's `max_bytes_per_second` among the shards, by their reports.
 //!
-//! A shard that the limit does not hold gets a little more than it has used. The other shards share
-//! the rest by their partitions with a backlog. A part changes only in answer to a report of its
-//! shard, and grows only by what the others have given up, so the sum never exceeds the limit.
+//! A shard that stays below its share gets a little more than it has used. The other shards divide
+//! the rest in proportion to their partitions with a backlog. A share changes only in reply to a
+//! report from its shard, and grows only by what other shards have given up, so the sum never
+//! exceeds the limit.
 
 use std::collections::BTreeMap;
 
@@ -17,20 +18,20 @@ const RECORD_HEADER: u64 = 256;
 
 /// What a shard's report says about the feeds of one source.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct ShardUsage {
     /// The bytes that they have read so far.
     bytes: u64,
     /// The feeds whose backlog waits for the limit.
     throttled: u64,
 }
 
-impl Usage {
-    pub fn of<'a>(feeds: impl Iterator<Item = &'a FeedSnapshot>) -> Usage {
-        feeds.fold(Usage::default(), |sum, feed| {
+impl ShardUsage {
+    pub fn of<'a>(feeds: impl Iterator<Item = &'a FeedSnapshot>) -> ShardUsage {
+        feeds.fold(ShardUsage::default(), |sum, feed| {
             // A merged send lacks the headers of all its records but one.
             let headers = feed.sent_records.saturating_sub(feed.sends) * RECORD_HEADER;
             let is_throttled = feed.condition.reason == reason::THROTTLED.code;
-            Usage {
+            ShardUsage {
                 bytes: sum.bytes.saturating_add(feed.counters.bytes).saturating_add(headers),
                 throttled: sum.throttled + u64::from(is_throttled),
             }
@@ -39,15 +40,15 @@ impl Usage {
 }
 
 #[derive(Debug)]
-struct Part {
-    usage: Usage,
+struct ShardShare {
+    usage: ShardUsage,
     reported_at: Millis,
     /// Bytes per second between the last two reports.
     used: u64,
     granted: u64,
 }
 
-impl Part {
+impl ShardShare {
     fn weight(&self) -> u64 {
         self.usage.throttled.max(1)
     }
@@ -55,17 +56,17 @@ impl Part {
 
 /// The parts of one source's limit, in bytes per second.
 #[derive(Debug, Default)]
-pub(super) struct Bandwidth(BTreeMap<u16, Part>);
+pub(super) struct Bandwidth(BTreeMap<u16, ShardShare>);
 
 impl Bandwidth {
     /// Takes the report of a shard, and returns its new part of `limit`.
-    pub fn handle_report(&mut self, limit: u64, now: Millis, shard: u16, usage: Usage) -> u64 {
+    pub fn handle_report(&mut self, limit: u64, now: Millis, shard: u16, usage: ShardUsage) -> u64 {
         let used = self.0.remove(&shard).map_or(0, |before| {
             let millis = now.0.saturating_sub(before.reported_at.0).max(1);
             usage.bytes.saturating_sub(before.usage.bytes).saturating_mul(1000) / millis
         });
         let free = limit.saturating_sub(self.0.values().map(|part| part.granted).sum());
-        self.0.insert(shard, Part { usage, reported_at: now, used, granted: 0 });
+        self.0.insert(shard, ShardShare { usage, reported_at: now, used, granted: 0 });
         let granted = self.fair_part(limit, shard).min(free);
         self.0.entry(shard).and_modify(|part| part.granted = granted);
         granted
@@ -80,13 +81,13 @@ impl Bandwidth {
     fn fair_part(&self, limit: u64, shard: u16) -> u64 {
         let count = self.0.len() as u64;
         let floor = (limit / IDLE_DIVISOR / count).max(1);
-        let wanted = |part: &Part| match part.usage.throttled {
+        let wanted = |part: &ShardShare| match part.usage.throttled {
             1.. => u64::MAX,
             0 => part.used.saturating_add(part.used / 4 + floor),
         };
         let mut parts: Vec<_> = self.0.iter().collect();
         parts.sort_by_key(|(_, part)| wanted(part) / part.weight());
-        let (mut left, mut weights) = (limit, self.0.values().map(Part::weight).sum::<u64>());
+        let (mut left, mut weights) = (limit, self.0.values().map(ShardShare::weight).sum::<u64>());
         let mut own = 0;
         for (number, part) in parts {
             let given = wanted(part).min(left.saturating_mul(part.weight()) / weights);
@@ -108,7 +109,7 @@ mod tests {
     fn settle(it: &mut Bandwidth, from: u64, shards: &[(u64, u64)]) -> Vec<u64> {
         for now in (from..from + 2000).step_by(500) {
             for (shard, &(throttled, flow)) in (0..).zip(shards) {
-                let usage = Usage { bytes: flow * now / 1000, throttled };
+                let usage = ShardUsage { bytes: flow * now / 1000, throttled };
                 it.handle_report(LIMIT, Millis(now), shard, usage);
                 assert!(it.0.values().map(|part| part.granted).sum::<u64>() <= LIMIT);
             }

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::group::Group;
+use super::group::GroupTask;
 use super::pauses::Pauses;
 use super::stopping::POLL_INTERVAL;
 use super::{Control, FeedHome, RoutedSource, held_topics};
@@ -31,7 +31,7 @@ const MAX_PENDING: usize = 64;
 /// How long a pause or a resume waits for etcd.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Reply = Box<dyn FnOnce(Answer) + Send>;
+type AnswerCallback = Box<dyn FnOnce(Answer) + Send>;
 
 /// The state that admin commands leave behind.
 #[derive(Default)]
@@ -39,7 +39,7 @@ pub(super) struct AdminCommands {
     /// The paused sources; with a condition after a cutover, or if a marker could not be read.
     paused: RefCell<BTreeMap<SourceKey, Option<Condition>>>,
     /// Callers that wait for a shard's answer, by command number.
-    pending: RefCell<BTreeMap<u64, Reply>>,
+    pending: RefCell<BTreeMap<u64, AnswerCallback>>,
     last_number: Cell<u64>,
 }
 
@@ -109,7 +109,7 @@ impl AdminCommands {
     }
 
     /// Returns the number under which a shard answers.
-    fn await_answer(&self, reply: Reply) -> u64 {
+    fn await_answer(&self, reply: AnswerCallback) -> u64 {
         let number = self.last_number.get() + 1;
         self.last_number.set(number);
         self.pending.borrow_mut().insert(number, reply);
@@ -192,7 +192,13 @@ impl AdminCommands {
         self.apply_pause(control, key, *hold != Hold::None, why);
     }
 
-    fn set_paused(&self, control: &Rc<Control>, key: SourceKey, paused: bool, reply: Reply) {
+    fn set_paused(
+        &self,
+        control: &Rc<Control>,
+        key: SourceKey,
+        paused: bool,
+        reply: AnswerCallback,
+    ) {
         if group_of(control, &key).is_none() {
             return reply(self.mark_paused(control, &key, paused));
         }
@@ -248,7 +254,7 @@ impl AdminCommands {
         };
         let routed = control.routed.borrow();
         let is_absent = !routed.contains_key(key) && control.mirror(key).is_none();
-        if let Some(status) = group_of(control, key).filter(|_| is_absent).map(Group::status) {
+        if let Some(status) = group_of(control, key).filter(|_| is_absent).map(GroupTask::status) {
             return Err(Refused::Conflict(match status.owners(key).find(|it| !it.is_self) {
                 Some(it) => format!(
                     "source {key:?} runs on member {} ({}); run the command there",
@@ -300,7 +306,7 @@ fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
 }
 
 /// The group, if it shares this source.
-fn group_of<'a>(control: &'a Control, source: &str) -> Option<&'a Group> {
+fn group_of<'a>(control: &'a Control, source: &str) -> Option<&'a GroupTask> {
     control.group.as_ref().filter(|group| group.has(source))
 }
 
@@ -370,7 +376,7 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
     for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
         source.update(|provisioner| provisioner.begin_again(control.clock.now()));
     }
-    let status = group_of(control, key).map(Group::status).unwrap_or_default();
+    let status = group_of(control, key).map(GroupTask::status).unwrap_or_default();
     let others: Vec<_> = status.owners(key).filter(|it| !it.is_self).map(|it| &*it.name).collect();
     let others = others.join(", ");
     match status.share(key) {

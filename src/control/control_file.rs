@@ -1,7 +1,7 @@
-//! Replaces a mirror's control file, with the steps of a state file's save.
+//! Writes a mirror's control file, with the same atomic steps as a state file.
 //!
-//! The write blocks, like that of a pause marker. It is rare, and a start or a stop is then on disk
-//! before status shows anything that follows from it.
+//! The write blocks the control thread. That is acceptable because it is rare, and it ensures that
+//! a start or a stop is on disk before status shows its effect.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

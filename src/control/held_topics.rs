@@ -1,4 +1,5 @@
-//! The file `<state_dir>/<source>.topics`, and what status says about the topics in it.
+//! Reads and writes `<state_dir>/<source>.topics`, which lists the topics that a cutover has paused
+//! or taken out of a mirror, and describes those topics for status.
 //!
 //! Only commands write the file. The daemon reads it when it starts the source, and at every
 //! `pause` and `resume`. A shared source has the list in its header instead.

@@ -1,9 +1,9 @@
 //! Watches all idle topics of a mirror with one small request, whatever their streams and shards.
 //!
-//! Upstream's list of streams has the number of messages and bytes in each. A task requests that
-//! *summary* every `idle_interval`, and tells the shards which streams have changed. It only
-//! hastens their lookups: the feeds go on polling slowly, and while there is no summary the shards
-//! look their topics up every `idle_interval`.
+//! Upstream's list of streams shows the number of messages and bytes in each. A task requests this
+//! *summary* every `idle_interval`, and tells the shards which streams have changed. The summary is
+//! only a hint that makes the shards look sooner. Idle feeds still poll now and then, and without a
+//! summary the shards look up their topics every `idle_interval`.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Control;
-use super::provisioning::Source;
+use super::provision::task::MirrorTask;
 use crate::commit::policy::Backoff;
 use crate::iggy_wire::decode::{StreamTotals, stream_totals};
 use crate::iggy_wire::grants::Query;
@@ -52,10 +52,10 @@ impl From<CallError> for NoSummary {
     }
 }
 
-type Summary = BTreeMap<Arc<str>, StreamTotals>;
+type StreamSummary = BTreeMap<Arc<str>, StreamTotals>;
 
 /// Tells the shards the source's pace, which must precede its feeds.
-pub(super) fn announce_pace(control: &Control, source: &Source) {
+pub(super) fn announce_pace(control: &Control, source: &MirrorTask) {
     tell_shards(control, source, &IdleEvent::Pace(source.options.idle_pace));
 }
 
@@ -68,16 +68,16 @@ pub(super) fn renew_lags(control: &Control, max_age: Duration) {
     }
 }
 
-fn tell_shards(control: &Control, source: &Source, event: &IdleEvent) {
+fn tell_shards(control: &Control, source: &MirrorTask, event: &IdleEvent) {
     control.shards.broadcast(|| Input::Idle(source.plan.key.clone(), event.clone()));
     control.wake.notify();
 }
 
 /// Requests summaries over `upstream` until the source is ending.
-pub(super) async fn run(control: &Control, source: &Source, upstream: &SharedLink) {
+pub(super) async fn run(control: &Control, source: &MirrorTask, upstream: &SharedLink) {
     let (plan, pace) = (&source.plan, source.options.idle_pace);
     let mut backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-    let mut latest: Option<Summary> = None;
+    let mut latest: Option<StreamSummary> = None;
     let mut due_at = control.clock.now().mono + START_DELAY;
     loop {
         source.ending.wait(control.clock.until(due_at)).await;
@@ -126,9 +126,9 @@ pub(super) async fn run(control: &Control, source: &Source, upstream: &SharedLin
 
 async fn request_summary(
     link: &SharedLink,
-    source: &Source,
+    source: &MirrorTask,
     must_connect: bool,
-) -> Result<Summary, NoSummary> {
+) -> Result<StreamSummary, NoSummary> {
     if must_connect {
         // A query does not dial.
         link.call(&Call::Plain(Request::Ping)).await?;
@@ -146,11 +146,11 @@ async fn request_summary(
 
 /// The streams of interest that have appeared, vanished or changed.
 fn changed_streams(
-    before: Option<&Summary>,
-    after: &Summary,
+    before: Option<&StreamSummary>,
+    after: &StreamSummary,
     is_of_interest: impl Fn(&str) -> bool,
 ) -> Arc<[Arc<str>]> {
-    let vanished = before.into_iter().flat_map(Summary::keys);
+    let vanished = before.into_iter().flat_map(StreamSummary::keys);
     let vanished = vanished.filter(|name| !after.contains_key(*name));
     let differs = |name: &&Arc<str>| before.and_then(|all| all.get(*name)) != after.get(*name);
     let changed = after.keys().filter(differs).chain(vanished);
@@ -165,10 +165,10 @@ mod tests {
     fn a_stream_has_changed_if_it_is_new_or_gone_or_any_total_differs() {
         let totals = StreamTotals { created_at: 1, topics: 2, messages: 3, bytes: 4 };
         let before = ["same", "gone", "resized", "foreign"].map(|name| (name.into(), totals));
-        let before = Summary::from(before);
+        let before = StreamSummary::from(before);
         let resized = StreamTotals { bytes: 5, ..totals };
         let after = [("same", totals), ("new", totals), ("resized", resized), ("foreign", resized)];
-        let after = Summary::from(after.map(|(name, totals)| (name.into(), totals)));
+        let after = StreamSummary::from(after.map(|(name, totals)| (name.into(), totals)));
         let changed = |before| changed_streams(before, &after, |name| name != "foreign").join(" ");
         assert_eq!(changed(Some(&before)), "new resized gone");
         assert_eq!(changed(None), "new resized same");

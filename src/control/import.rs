@@ -29,10 +29,10 @@ pub(crate) struct Import {
     pub text: String,
     /// The source starts as new although the file has a position.
     pub is_passed_over: bool,
-    content: Option<Content>,
+    content: Option<ImportedState>,
 }
 
-enum Content {
+enum ImportedState {
     Checkpoint(Checkpoint),
     Starts(ControlState),
     /// The replication slot keeps the position.
@@ -43,7 +43,7 @@ enum Content {
 impl Import {
     /// The source continues a replication slot, which must therefore exist.
     pub fn needs_slot(&self) -> bool {
-        matches!(self.content, Some(Content::Slot))
+        matches!(self.content, Some(ImportedState::Slot))
     }
 }
 
@@ -79,7 +79,7 @@ fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, S
         let is_webhook = routed.is_some_and(|plan| plan.http().is_some());
         let revoked = if is_webhook { revocations(&bytes()?)? } else { None };
         text.extend(revoked.as_ref().map(|_| "; the endpoints that it revokes stay revoked"));
-        let content = revoked.map(Content::Checkpoint);
+        let content = revoked.map(ImportedState::Checkpoint);
         return Ok(Import { text, is_passed_over: true, content });
     }
     let file = bytes()?;
@@ -93,25 +93,25 @@ fn examine(config: &Config, source: &SourceKey, path: &Path) -> Result<Import, S
         None => match checkpoint(routed.ok_or("there is no such source")?, bytes)? {
             Some(Checkpoint::Opaque(saved)) => {
                 let position = saved.display.clone();
-                (Content::Checkpoint(Checkpoint::Opaque(saved)), position)
+                (ImportedState::Checkpoint(Checkpoint::Opaque(saved)), position)
             }
-            _ => (Content::Slot, "that of the replication slot".into()),
+            _ => (ImportedState::Slot, "that of the replication slot".into()),
         },
     };
     let text = format!("the source continues from {path:?}; position: {position}");
     Ok(Import { text, is_passed_over: false, content: Some(content) })
 }
 
-fn mirror_starts(plan: &MirrorPlan, offsets: BTreeMap<u32, u64>) -> (Content, String) {
+fn mirror_starts(plan: &MirrorPlan, offsets: BTreeMap<u32, u64>) -> (ImportedState, String) {
     let parts = offsets.iter().map(|(id, offset)| format!("partition {id} at offset {offset}"));
     let position = parts.collect::<Vec<_>>().join(", ");
     if offsets.is_empty() {
-        return (Content::Nothing, "initial_offset, because nothing was copied".into());
+        return (ImportedState::Nothing, "initial_offset, because nothing was copied".into());
     }
     let start = TopicStart::imported(offsets, wall().0);
     let topics = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
     let starts = topics.map(|topic| (topic, start.clone())).collect();
-    (Content::Starts(ControlState { starts, ..ControlState::default() }), position)
+    (ImportedState::Starts(ControlState { starts, ..ControlState::default() }), position)
 }
 
 /// The bytes of the file, and none if it is absent.
@@ -178,17 +178,17 @@ pub(super) fn apply(config: &Config, files: &mut StateFiles) -> Imports {
 fn save(
     dir: &Path,
     source: &SourceKey,
-    content: Content,
+    content: ImportedState,
     files: &mut StateFiles,
 ) -> io::Result<()> {
     match content {
-        Content::Slot | Content::Nothing => return Ok(()),
-        Content::Starts(starts) => {
+        ImportedState::Slot | ImportedState::Nothing => return Ok(()),
+        ImportedState::Starts(starts) => {
             let (path, image) = (dir.join(control::file_name(source)), starts.encode());
             control_file::replace(&path, &image)?;
             files.add_control(source, path.display().to_string(), Ok(&image));
         }
-        Content::Checkpoint(checkpoint) => {
+        ImportedState::Checkpoint(checkpoint) => {
             let (saved_at, feeds, captures) = (wall().0, Vec::new(), Vec::new());
             let state = SourceState {
                 source: source.clone(),

@@ -1,4 +1,5 @@
-//! Reads how much memory and CPU time this process may use. What cannot be read is no limit.
+//! Reads how much memory and CPU time this process may use. A limit that cannot be read is treated
+//! as absent.
 
 use std::fs;
 use std::path::{Component, Path};

@@ -5,11 +5,11 @@
 //! shard messages ─┼─▶ control thread ───────┤
 //! admin commands ─┘   (epoll, never blocks) └─▶ published snapshots and findings
 //! ```
-//! Each mirror has a task that runs its provisioner ([`provisioning`]); a routed source is opened
-//! once and handed to its shard. [`reload`] replaces sources, and retries those that could not
-//! start. A stop drains all shards for at most `drain_timeout`, then waits at most [`STOP_TIMEOUT`]
-//! for their threads. A failed shard stops the daemon in the same way, because it means that an
-//! invariant is broken.
+//! Each mirror has a task that runs its provisioner ([`provision::task`]); a routed source is
+//! opened once and handed to its shard. [`reload`] replaces sources, and retries those that could
+//! not start. A stop drains all shards for at most `drain_timeout`, then waits at most
+//! [`STOP_TIMEOUT`] for their threads. A failed shard stops the daemon in the same way, because it
+//! means that an invariant is broken.
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
@@ -24,16 +24,15 @@ pub(crate) mod group;
 pub(crate) mod held_topics;
 mod idle_summary;
 pub(crate) mod import;
-pub(crate) mod large_slot;
 mod machine;
 pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
+pub(crate) mod oversize_permit;
 pub(crate) mod paths;
 mod pauses;
 pub(crate) mod placement;
 mod policies;
 pub(crate) mod provision;
-mod provisioning;
 mod publisher;
 pub(crate) mod readiness;
 pub(crate) mod reload;
@@ -56,8 +55,8 @@ use std::time::{Duration, Instant};
 
 use self::commands::AdminCommands;
 use self::discovery::Destinations;
-use self::group::{Group, PublishGroup};
-use self::large_slot::LargeSlot;
+use self::group::{GroupTask, PublishGroup};
+use self::oversize_permit::OversizePermit;
 use self::paths::PathControllers;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
 use self::reload::{ReloadOptions, SharedWorkers};
@@ -65,7 +64,7 @@ use self::requests::Requests;
 use self::security::SecurityFindings;
 use self::shards::ShardSet;
 use self::sizing::Sizing;
-use self::sources::Start;
+use self::sources::SourceStartInputs;
 use self::stopping::Stopping;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::budget::BudgetShort;
@@ -189,7 +188,7 @@ pub(crate) fn run(
         let clock = Clock::start();
         let (plan, observer) =
             (config.coordination.as_ref(), (options.publish_group, options.make_report));
-        let group = plan.map(|plan| Group::new(config, plan, observer));
+        let group = plan.map(|plan| GroupTask::new(config, plan, observer));
         let (group, replies) = group.transpose()?.unzip();
         let control = Rc::new(Control {
             security: RefCell::new(SecurityFindings::new(config, clock.now())),
@@ -210,7 +209,7 @@ pub(crate) fn run(
             stopping_sources: Stopping::default(),
             commands: AdminCommands::default(),
             requests: Requests::default(),
-            large_slot: RefCell::default(),
+            oversize_permit: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
             draining: options.draining,
             stopping: Cell::new(false),
@@ -227,7 +226,7 @@ pub(crate) fn run(
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
         let (accept_gap, failed, locked) = (options.accept_gap, options.failed, options.locked);
-        let start = Start { files, imports, accept_gap, failed, locked };
+        let start = SourceStartInputs { files, imports, accept_gap, failed, locked };
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
         if let Some(options) = options.reload {
@@ -239,7 +238,7 @@ pub(crate) fn run(
         if let Some(group) = &control.group {
             group.await_left().await;
         }
-        provisioning::await_logouts(&control).await;
+        provision::task::await_logouts(&control).await;
         workers.stop();
         Ok((ended, control.shards.statuses()))
     })
@@ -275,8 +274,8 @@ struct Control {
     /// The bytes of all threads since the start.
     traffic: RefCell<TrafficByCluster>,
     /// `None` without `[coordination]`.
-    group: Option<Group>,
-    mirrors: RefCell<Vec<Rc<provisioning::Source>>>,
+    group: Option<GroupTask>,
+    mirrors: RefCell<Vec<Rc<provision::task::MirrorTask>>>,
     destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
     feeds: RefCell<BTreeMap<FeedId, FeedHome>>,
@@ -284,7 +283,7 @@ struct Control {
     stopping_sources: Stopping,
     commands: AdminCommands,
     requests: Requests,
-    large_slot: RefCell<LargeSlot>,
+    oversize_permit: RefCell<OversizePermit>,
     security: RefCell<SecurityFindings>,
     publisher: RefCell<Publisher>,
     draining: Rc<Cell<bool>>,
@@ -325,7 +324,7 @@ impl Control {
                 let until = *deadline.get_or_insert(now + drain_timeout);
                 let waiting = self.shards.not_drained();
                 // A shard must outlast the group's orders to drop its feeds.
-                let is_released = self.group.as_ref().is_none_or(Group::has_stopped);
+                let is_released = self.group.as_ref().is_none_or(GroupTask::has_stopped);
                 if waiting.is_empty() && is_released || now >= until {
                     late = Some(waiting);
                     deadline = Some(now + STOP_TIMEOUT);
@@ -389,7 +388,7 @@ impl Control {
             return;
         }
         self.broadcast(|| Input::Drain);
-        self.group.iter().for_each(Group::leave);
+        self.group.iter().for_each(GroupTask::leave);
         self.mirrors.borrow().iter().for_each(|source| source.end());
     }
 
@@ -418,12 +417,12 @@ impl Control {
         self.feeds.borrow().get(&feed).cloned()
     }
 
-    fn mirror(&self, source: &str) -> Option<Rc<provisioning::Source>> {
+    fn mirror(&self, source: &str) -> Option<Rc<provision::task::MirrorTask>> {
         self.mirrors.borrow().iter().find(|mirror| *mirror.plan.key == *source).cloned()
     }
 
     /// The mirror that a feed belongs to, and the index of its topic.
-    fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provisioning::Source>, usize)> {
+    fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provision::task::MirrorTask>, usize)> {
         self.mirrors.borrow().iter().find_map(|it| Some((it.clone(), it.topic_of(feed)?)))
     }
 
@@ -473,10 +472,10 @@ impl Control {
                 }
             }
             ShardMessage::OversizePermitWanted { feed } => {
-                self.grant_large_slot(self.large_slot.borrow_mut().wanted(shard, feed));
+                self.grant_oversize_permit(self.oversize_permit.borrow_mut().wanted(shard, feed));
             }
             ShardMessage::OversizePermitReleased { feed } => {
-                self.grant_large_slot(self.large_slot.borrow_mut().released(shard, feed));
+                self.grant_oversize_permit(self.oversize_permit.borrow_mut().released(shard, feed));
             }
             ShardMessage::Note { source, unusual: true, text } => tracing::warn!(%source, "{text}"),
             ShardMessage::Note { source, unusual: false, text } => {
@@ -491,7 +490,7 @@ impl Control {
 
     fn handle_ended(&self, shard: u16, result: Result<(), String>) {
         self.shards.mark_ended(shard);
-        self.grant_large_slot(self.large_slot.borrow_mut().shard_ended(shard));
+        self.grant_oversize_permit(self.oversize_permit.borrow_mut().shard_ended(shard));
         self.wake.notify();
         let why = match result {
             Ok(()) if self.stopping.get() => return,
@@ -503,7 +502,7 @@ impl Control {
         self.drain();
     }
 
-    fn grant_large_slot(&self, next: Option<(u16, FeedId)>) {
+    fn grant_oversize_permit(&self, next: Option<(u16, FeedId)>) {
         if let Some((shard, feed)) = next {
             self.send(shard, Input::OversizePermitGranted { feed });
         }

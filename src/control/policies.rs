@@ -1,9 +1,10 @@
-//! Tells the feeds of a mirror its policies, and their shards' parts of its bandwidth.
+//! Sends a mirror's feeds the settings that their plan lacks, such as `on_bad_record`, and sends
+//! each shard its share of `max_bytes_per_second`.
 
 use std::cell::RefCell;
 
 use super::Control;
-use super::bandwidth::{Bandwidth, Usage};
+use super::bandwidth::{Bandwidth, ShardUsage};
 use crate::batch::FeedId;
 use crate::config::{BadRecordPolicy, MaxConnections, MirrorOptions};
 use crate::shard::event::Input;
@@ -47,7 +48,7 @@ impl Policies {
         let mut bandwidth = self.bandwidth.borrow_mut();
         let Some(feed) = feeds.clone().next() else { return bandwidth.remove(status.shard) };
         let now = control.clock.now().mono;
-        let rate = bandwidth.handle_report(limit, now, status.shard, Usage::of(feeds));
+        let rate = bandwidth.handle_report(limit, now, status.shard, ShardUsage::of(feeds));
         control.shards.send(status.shard, Input::Mirror(feed.id, MirrorEvent::Rate(rate)));
     }
 }

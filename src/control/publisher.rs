@@ -1,5 +1,5 @@
-//! Paces the publication of status. Each one copies every snapshot, which is too costly to do for
-//! every message of a shard.
+//! Limits how often the control thread publishes status. Each publication copies the reports of all
+//! shards, which is too costly to do for every message from a shard.
 
 use std::time::{Duration, Instant};
 

@@ -7,9 +7,9 @@
 //! topic, slot or port can pass from one source to another, and no connection sees its cluster
 //! change. Whatever blocks runs on a thread of its own. A stop of the daemon abandons the reload.
 //!
-//! Between reloads, the same task retries the sources that could not start. Once a source has its
-//! mapping and its listener, it takes the last three steps, with the configuration that runs.
-//! So does a source that a command has the daemon reopen ([`source_lock`]).
+//! Between reloads, the same task retries the sources that could not start, with the running
+//! configuration. Such a source goes through the last three steps above, and so does a source that
+//! a command asks the daemon to reopen ([`source_lock`]).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use super::import::{self, Imports};
 use super::security::SecurityFindings;
-use super::sources::{self, Start};
+use super::sources::{self, SourceStartInputs};
 use super::stopping::{POLL_INTERVAL, forget, has_tasks};
 use super::{Control, source_lock};
 use crate::admin::requests::RequestCounts;
@@ -42,7 +42,7 @@ const FIRST_RETRY: Duration = Duration::from_millis(250);
 const LONGEST_RETRY: Duration = Duration::from_secs(5);
 
 /// The cause of each source that cannot start.
-type Causes = BTreeMap<SourceKey, String>;
+type StartFailures = BTreeMap<SourceKey, String>;
 
 /// Reads and validates the configuration. Blocks.
 pub(crate) type Load = Box<dyn FnOnce() -> Result<Config, String> + Send>;
@@ -109,11 +109,11 @@ pub(super) fn spawn(
 }
 
 /// A configuration that can be applied.
-struct Change {
+struct LoadedConfig {
     config: Arc<Config>,
     difference: Difference,
     /// The sources whose mapping could not be fetched. One that runs keeps the mapping that it has.
-    unmapped: Causes,
+    unmapped: StartFailures,
 }
 
 struct Reloader {
@@ -184,8 +184,13 @@ impl Reloader {
         let unmapped = plan.filter(|it| mapping::url_of(it).is_some());
         let unmapped = unmapped.map(|_| (source.clone(), "its mapping is being fetched".into()));
         let sources = (vec![source.clone()], [source.clone()].into());
-        self.replace(self.config.clone(), BTreeSet::new(), sources, Causes::from_iter(unmapped))
-            .await?;
+        self.replace(
+            self.config.clone(),
+            BTreeSet::new(),
+            sources,
+            StartFailures::from_iter(unmapped),
+        )
+        .await?;
         Some(Ok(match sources::failures(&self.control).get(source) {
             Some(why) => format!("stopped: {why}"),
             None => "restarting from the saved state".into(),
@@ -217,7 +222,7 @@ impl Reloader {
         let acquired = on_thread(move || {
             let mut config = Config::clone(&running);
             let unmapped = mapping::fetch_all(&mut config).into_iter().map(mapping::explain);
-            let failed: Causes =
+            let failed: StartFailures =
                 workers.lock().listen(&config).into_iter().chain(unmapped).collect();
             Ok((Arc::new(config), failed))
         });
@@ -228,13 +233,13 @@ impl Reloader {
         }
         if !ready.is_empty() {
             let started = ready.iter().cloned().collect();
-            self.replace(config, BTreeSet::new(), (ready, started), Causes::new()).await?;
+            self.replace(config, BTreeSet::new(), (ready, started), StartFailures::new()).await?;
         }
         Some(())
     }
 
     /// The new configuration and what it changes, unless it cannot be applied as a whole.
-    async fn check(&self, load: Load) -> Result<Change, Box<ReloadReport>> {
+    async fn check(&self, load: Load) -> Result<LoadedConfig, Box<ReloadReport>> {
         let (old, failed) = (self.config.clone(), sources::failures(&self.control));
         let compared = on_thread(move || compare(&old, load()?, &failed));
         let change = compared.await.map_err(ReloadReport::refused)?;
@@ -250,12 +255,12 @@ impl Reloader {
         Err(Box::new(ReloadReport { needs_restart, ..ReloadReport::refused(error) }))
     }
 
-    async fn apply(&mut self, change: Change) -> Option<ReloadReport> {
-        let Change { config, difference, unmapped } = change;
+    async fn apply(&mut self, change: LoadedConfig) -> Option<ReloadReport> {
+        let LoadedConfig { config, difference, unmapped } = change;
         let Difference { added, removed, changed, unchanged, clusters, .. } = difference;
         let stopped = removed.iter().chain(changed.keys()).cloned().collect();
         let started: BTreeSet<_> = added.iter().chain(changed.keys()).cloned().collect();
-        let (unmapped, kept): (Causes, Causes) =
+        let (unmapped, kept): (StartFailures, StartFailures) =
             unmapped.into_iter().partition(|(source, _)| started.contains(source));
         let timed_out = self.replace(config, clusters, (stopped, started), unmapped).await?;
 
@@ -279,7 +284,7 @@ impl Reloader {
         mut config: Arc<Config>,
         clusters: BTreeSet<Arc<str>>,
         (stopped, started): (Vec<SourceKey>, BTreeSet<SourceKey>),
-        mut failed: Causes,
+        mut failed: StartFailures,
     ) -> Option<Vec<SourceKey>> {
         let control = self.control.clone();
         let ran_elsewhere = |key: &str| control.group.iter().any(|it| it.ignores_accept_gap(key));
@@ -353,7 +358,7 @@ impl Reloader {
         clusters: BTreeSet<Arc<str>>,
         stopped: Vec<SourceKey>,
         started: BTreeSet<SourceKey>,
-    ) -> Start {
+    ) -> SourceStartInputs {
         let (workers, resolver) = (self.workers.clone(), self.resolver.clone());
         let (config, accept_gap) = (config.clone(), self.accept_gap.clone());
         let work = Arc::new(move || {
@@ -363,7 +368,13 @@ impl Reloader {
                 failed.extend(started.iter().map(|source| (source.clone(), why.clone())));
                 Default::default()
             });
-            Start { files, imports, accept_gap: accept_gap.clone(), failed, ..Start::default() }
+            SourceStartInputs {
+                files,
+                imports,
+                accept_gap: accept_gap.clone(),
+                failed,
+                ..SourceStartInputs::default()
+            }
         });
         let lent = work.clone();
         // The old sources have stopped, so without a thread this one has to block.
@@ -373,12 +384,13 @@ impl Reloader {
 
 /// Fetches the mappings of `new`, and compares it with `old`, in which the `failed` sources do not
 /// run. A typing error must not stop a source that runs, so it refuses the change. Blocks.
-fn compare(old: &Config, mut new: Config, failed: &Causes) -> Result<Change, String> {
+fn compare(old: &Config, mut new: Config, failed: &StartFailures) -> Result<LoadedConfig, String> {
     let is_known = |key: &SourceKey| old.refused.iter().any(|it| it.key == *key);
     if !new.refused.iter().all(|it| is_known(&it.key)) {
         return Err(new.refusals().map(|it| it.to_string()).unwrap_or_default());
     }
-    let unmapped: Causes = mapping::fetch_all(&mut new).into_iter().map(mapping::explain).collect();
+    let unmapped: StartFailures =
+        mapping::fetch_all(&mut new).into_iter().map(mapping::explain).collect();
     for RoutedPlan { delivery, .. } in &mut new.routed {
         let key = delivery.key.clone();
         let before = old.routed.iter().find(|it| it.delivery.key == key);
@@ -397,7 +409,7 @@ fn compare(old: &Config, mut new: Config, failed: &Causes) -> Result<Change, Str
     }
     let retried = difference.unchanged.extract_if(.., |source| failed.contains_key(source));
     difference.changed.extend(retried.map(|source| (source, Vec::new())));
-    Ok(Change { config: Arc::new(new), difference, unmapped })
+    Ok(LoadedConfig { config: Arc::new(new), difference, unmapped })
 }
 
 /// Gives these sources the direction that a failback has saved, and returns those that a command
@@ -405,7 +417,7 @@ fn compare(old: &Config, mut new: Config, failed: &Causes) -> Result<Change, Str
 pub(crate) fn follow_commands(
     config: &mut Config,
     sources: &BTreeSet<SourceKey>,
-    failed: &mut Causes,
+    failed: &mut StartFailures,
 ) -> BTreeSet<SourceKey> {
     let locked = sources.iter().filter(|it| source_lock::is_held(&config.daemon.state_dir, it));
     let locked = locked.cloned().collect();

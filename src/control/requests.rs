@@ -1,4 +1,4 @@
-//! What the task that replaces sources is asked to do: reload, or reopen one source.
+//! The queue of requests for the reload task: to reload the configuration, or to reopen one source.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

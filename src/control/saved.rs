@@ -66,7 +66,7 @@ pub(crate) fn mirror_start_with(
     saved.feeds = newest_feeds(files.iter().copied());
     saved.generation = files.iter().map(|file| file.generation).max().unwrap_or(0);
     let numbers = TopicNumbers::new(plan, selection, first_topic);
-    let entries = Entries::of(&files);
+    let entries = EntriesByShard::of(&files);
     let home = |feed: &FeedState| match numbers.of(feed) {
         Some(number) => Some(placement.shard(number, feed.partition)),
         // The file of a shard that no longer exists is never written and keeps its entries.
@@ -126,13 +126,13 @@ pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
 }
 
 /// The entries of a mirror's files, by shard and feed.
-struct Entries<'a>(BTreeMap<(u16, &'a TopicName, &'a TopicName, u32), &'a FeedState>);
+struct EntriesByShard<'a>(BTreeMap<(u16, &'a TopicName, &'a TopicName, u32), &'a FeedState>);
 
-impl<'a> Entries<'a> {
-    fn of(files: &[&'a SourceState]) -> Entries<'a> {
+impl<'a> EntriesByShard<'a> {
+    fn of(files: &[&'a SourceState]) -> EntriesByShard<'a> {
         let all = files.iter().flat_map(|&file| file.feeds.iter().map(move |it| (file.shard, it)));
         let all = all.map(|(shard, it)| ((shard, &it.upstream, &it.downstream, it.partition), it));
-        Entries(all.collect())
+        EntriesByShard(all.collect())
     }
 
     /// Whether the file of `shard` holds exactly this entry.

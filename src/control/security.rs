@@ -1,5 +1,5 @@
-//! Findings about connections that are less safe than their configuration suggests. They stand for
-//! the whole run, and leave the source `Running`.
+//! Warns about connections that are less secure than their configuration suggests. The warnings
+//! last until the daemon stops, and the source stays `Running`.
 
 use crate::config::Config;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};

@@ -23,9 +23,9 @@ use crate::workers::Port;
 const TO_SHARD: usize = 1024;
 
 /// All shards, by number.
-pub(super) struct ShardSet(Vec<RefCell<Shard>>);
+pub(super) struct ShardSet(Vec<RefCell<ShardHandle>>);
 
-struct Shard {
+struct ShardHandle {
     sender: ChannelSender<ShardCommand>,
     backlog: VecDeque<ShardCommand>,
     status: Option<ShardStatus>,
@@ -68,7 +68,13 @@ impl ShardSet {
             // The thread is not joined: its last message reports that it has ended.
             drop(start_thread(start, make)?);
             let backlog = VecDeque::new();
-            shards.push(Shard { sender, backlog, status: None, drained: false, ended: false });
+            shards.push(ShardHandle {
+                sender,
+                backlog,
+                status: None,
+                drained: false,
+                ended: false,
+            });
         }
         Ok(ShardSet(shards.into_iter().map(RefCell::new).collect()))
     }
@@ -159,7 +165,7 @@ impl ShardSet {
     }
 }
 
-impl Shard {
+impl ShardHandle {
     fn flush(&mut self) {
         if self.ended {
             self.backlog.clear();

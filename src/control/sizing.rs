@@ -31,7 +31,7 @@ pub(crate) struct Sizing {
 }
 
 /// What a configuration asks for.
-struct Demand {
+struct ResourceDemand {
     shards: Shards,
     /// `None` for `"auto"`.
     buffers: Option<u64>,
@@ -51,7 +51,7 @@ impl Sizing {
         let mut cpus = choose_cpus(config.daemon.shards, &allowed_cpus()?)?;
         let batches = config.mirrors.iter().map(|it| budget::planned_batch(it.max_batch_bytes));
         let batches = batches.chain(config.routed.iter().map(|it| it.delivery.max_batch_bytes));
-        let demand = Demand {
+        let demand = ResourceDemand {
             shards: config.daemon.shards,
             buffers: (!config.has_auto_buffers).then_some(config.daemon.max_buffered_bytes),
             batch: batches.max().map_or(0, u64::from),
@@ -79,7 +79,7 @@ impl fmt::Display for Sizing {
 }
 
 /// The number of shards and the bytes of all their buffers.
-fn decide(demand: &Demand, machine: Machine) -> (u16, u64) {
+fn decide(demand: &ResourceDemand, machine: Machine) -> (u16, u64) {
     let (least, most) = match demand.shards {
         Shards::Count(count) => (count, count),
         Shards::Auto if demand.has_mirrors => (1, machine.cpus),
@@ -112,8 +112,8 @@ mod tests {
     const GIB: u64 = 1 << 30;
     const NO_LIMIT: u64 = u64::MAX;
 
-    fn mirror() -> Demand {
-        Demand {
+    fn mirror() -> ResourceDemand {
+        ResourceDemand {
             shards: Shards::Auto,
             buffers: None,
             batch: 8 * MIB,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     /// The shards and the MiB of buffers.
-    fn sized(demand: &Demand, cpus: u16, ram: u64, memory_limit: u64) -> (u16, u64) {
+    fn sized(demand: &ResourceDemand, cpus: u16, ram: u64, memory_limit: u64) -> (u16, u64) {
         let (shards, buffers) = decide(demand, Machine { cpus, ram, memory_limit });
         (shards, buffers / MIB)
     }
@@ -155,11 +155,11 @@ mod tests {
 
     #[test]
     fn a_stated_value_is_kept_and_the_other_follows_it() {
-        let shards = |count| Demand { shards: Shards::Count(count), ..mirror() };
+        let shards = |count| ResourceDemand { shards: Shards::Count(count), ..mirror() };
         assert_eq!(sized(&shards(1), 32, 64 * GIB, NO_LIMIT), (1, 128));
         assert_eq!(sized(&shards(24), 2, 64 * GIB, NO_LIMIT), (24, 3072), "beyond the CPU quota");
         assert_eq!(sized(&shards(8), 8, 64 * GIB, 128 * MIB), (8, 66), "their reserves");
-        let buffers = |bytes| Demand { buffers: Some(bytes), ..mirror() };
+        let buffers = |bytes| ResourceDemand { buffers: Some(bytes), ..mirror() };
         assert_eq!(sized(&buffers(128 * MIB), 32, 64 * GIB, NO_LIMIT), (5, 128));
         assert_eq!(sized(&buffers(8 * GIB), 4, 64 * GIB, GIB), (4, 8192));
     }
@@ -168,7 +168,7 @@ mod tests {
     fn routed_sources_get_no_more_shards_than_they_can_use() {
         for (topics, expected) in [(0, (1, 128)), (1, (1, 128)), (3, (3, 384)), (40, (32, 4096))] {
             let feeds = (0..topics).map(|topic| (topic, 0)).collect();
-            let routed = Demand { topics, has_mirrors: false, feeds, ..mirror() };
+            let routed = ResourceDemand { topics, has_mirrors: false, feeds, ..mirror() };
             assert_eq!(sized(&routed, 32, 64 * GIB, NO_LIMIT), expected);
         }
     }

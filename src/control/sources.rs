@@ -7,7 +7,7 @@ use super::group::{SharedPlan, marker};
 use super::import::Imports;
 use super::placement::{Placement, first_routed, first_topics};
 use super::saved::{mirror_start_with, routed_start};
-use super::{Control, FeedHome, RoutedSource, provisioning, source_lock};
+use super::{Control, FeedHome, RoutedSource, provision, source_lock};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
 use crate::shard::driver::clock::wall;
@@ -22,7 +22,7 @@ use crate::workers::{Workers, mapping};
 
 /// What sources start from.
 #[derive(Default)]
-pub(super) struct Start {
+pub(super) struct SourceStartInputs {
     pub files: StateFiles,
     pub imports: Imports,
     /// The captures that continue after a gap.
@@ -34,9 +34,9 @@ pub(super) struct Start {
 }
 
 /// Why a source does not start.
-pub(super) type Failure = (Reason, String);
+pub(super) type StartFailure = (Reason, String);
 
-impl Start {
+impl SourceStartInputs {
     /// Starts the sources of `config` that `control` does not have yet. They are placed as a start
     /// of the daemon with `config` would place them, and the others stay where they are.
     pub fn apply(&self, control: &Rc<Control>, config: &Config, workers: &mut Workers) {
@@ -57,7 +57,7 @@ impl Start {
                 );
                 continue;
             }
-            let source = Rc::new(provisioning::Source::new(plan.clone(), options, place));
+            let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), options, place));
             control.mirrors.borrow_mut().push(source.clone());
             control.commands.restore_pause(control, &plan.key);
             if let Err(failure) = self.start_mirror(control, &source) {
@@ -88,8 +88,8 @@ impl Start {
     fn start_mirror(
         &self,
         control: &Rc<Control>,
-        source: &Rc<provisioning::Source>,
-    ) -> Result<(), Failure> {
+        source: &Rc<provision::task::MirrorTask>,
+    ) -> Result<(), StartFailure> {
         let (plan, unreadable) = (&source.plan, |why| (reason::STATE_UNREADABLE, why));
         self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
         let (selection, first) = (&source.options.selection, source.first_topic);
@@ -98,7 +98,7 @@ impl Start {
         let saved = saved.map_err(unreadable)?;
         set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
         let file = self.files.control(&plan.key);
-        monoio::spawn(provisioning::run(control.clone(), source.clone(), saved, file));
+        monoio::spawn(provision::task::run(control.clone(), source.clone(), saved, file));
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl Start {
         plan: &RoutedPlan,
         shard: u16,
         workers: &mut Workers,
-    ) -> Result<FeedId, Failure> {
+    ) -> Result<FeedId, StartFailure> {
         let key = &plan.delivery.key;
         self.check_local(control, key, reason::CHECKPOINT_UNREADABLE)?;
         let (files, accept_gap) = (&self.files, self.accept_gap.contains(key));
@@ -134,7 +134,7 @@ impl Start {
         control: &Control,
         source: &str,
         unreadable: Reason,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StartFailure> {
         if self.locked.contains(source) {
             let file = source_lock::path(control.state_dir.path(), source);
             return Err((reason::STATE_LOCKED, format!("a command holds {}", file.display())));
@@ -143,7 +143,7 @@ impl Start {
         marker::refuse(control.state_dir.path(), source).map_err(|why| (reason::STATE_SHARED, why))
     }
 
-    fn check(&self, source: &str, unreadable: Reason) -> Result<(), Failure> {
+    fn check(&self, source: &str, unreadable: Reason) -> Result<(), StartFailure> {
         self.failed.get(source).map_or(Ok(()), |why| Err((reason::START_FAILED, why.clone())))?;
         self.imports.check(source).map_err(|why| (unreadable, why))
     }
@@ -163,7 +163,7 @@ pub(super) fn start_routed(
     plan: &RoutedPlan,
     RoutedStart { files, generation, shard, accept_gap }: RoutedStart<'_>,
     workers: &mut Workers,
-) -> Result<FeedId, Failure> {
+) -> Result<FeedId, StartFailure> {
     let (key, unreadable) = (&plan.delivery.key, |why| (reason::CHECKPOINT_UNREADABLE, why));
     assert!(mapping::url_of(plan).is_none(), "source {key} would run without its mapping");
     let mut saved = routed_start(plan, files).map_err(unreadable)?;
@@ -219,7 +219,7 @@ pub(super) fn is_failure(finding: &SourceFinding) -> bool {
 pub(super) fn finding(
     control: &Control,
     source: &SourceKey,
-    (reason, why): Failure,
+    (reason, why): StartFailure,
 ) -> SourceFinding {
     let condition = condition(reason, why, control.clock.now());
     SourceFinding { source: source.clone(), topic: None, condition }

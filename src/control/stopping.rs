@@ -1,4 +1,5 @@
-//! Takes sources off the shards and the control thread while the daemon runs.
+//! Stops individual sources while the daemon goes on running, and waits until every shard has
+//! removed them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,9 +16,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The sources that are being stopped, or have been.
 #[derive(Default)]
-pub(super) struct Stopping(RefCell<BTreeMap<SourceKey, Progress>>);
+pub(super) struct Stopping(RefCell<BTreeMap<SourceKey, StopProgress>>);
 
-struct Progress {
+struct StopProgress {
     /// The shards that have not removed the source yet.
     shards: u16,
     is_drained: bool,
@@ -29,7 +30,7 @@ impl Stopping {
         if self.contains(source) {
             return;
         }
-        let progress = Progress { shards: control.shards.count(), is_drained: true };
+        let progress = StopProgress { shards: control.shards.count(), is_drained: true };
         self.0.borrow_mut().insert(source.clone(), progress);
         if let Some(mirror) = control.mirror(source) {
             mirror.end();
@@ -40,7 +41,7 @@ impl Stopping {
 
     /// Lists a source that the group stops.
     pub fn insert(&self, source: &SourceKey) {
-        self.0.borrow_mut().insert(source.clone(), Progress { shards: 0, is_drained: true });
+        self.0.borrow_mut().insert(source.clone(), StopProgress { shards: 0, is_drained: true });
     }
 
     pub fn contains(&self, source: &str) -> bool {
@@ -70,7 +71,7 @@ impl Stopping {
         control: &Control,
         is_idle: impl Fn(&str) -> bool,
     ) -> Vec<SourceKey> {
-        let is_stopped = |key: &SourceKey, it: &mut Progress| {
+        let is_stopped = |key: &SourceKey, it: &mut StopProgress| {
             it.shards == 0 && !has_tasks(control, key) && is_idle(key)
         };
         let stopped: Vec<_> =

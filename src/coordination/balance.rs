@@ -1,17 +1,18 @@
 //! Spreads units evenly over members, with the fewest moves.
 //!
 //! Each member has a quota, and the quotas differ by at most one. A member above its quota releases
-//! the excess. The free units are sorted and dealt in blocks to the members below theirs. Neither
-//! a claim nor a release that follows these rules changes what is due to another member, so
-//! members that see different revisions do not compete.
+//! the excess. The free units are sorted, and handed out in blocks to the members that are below
+//! their quota. A claim or a release that follows these rules does not change which units any other
+//! member should get, so members that see different revisions do not compete.
 //!
-//! Only the fittest members of a source take its units, and the others keep what they have. While
-//! no member can run it, free units still get an owner, which shows the fault and retries.
+//! Only the members with the best eligibility for a source take its units, and the others keep what
+//! they have. While no member can run the source, free units still get an owner, which reports the
+//! fault and retries.
 
 use std::collections::BTreeMap;
 
 use super::store::LeaseId;
-use super::{Fitness, Unit, View};
+use super::{Eligibility, Unit, View};
 use crate::batch::SourceKey;
 use crate::sabotage::UnitSabotage;
 
@@ -23,7 +24,7 @@ pub(super) struct Moves {
 }
 
 /// A source that runs on this member.
-pub(super) struct Candidate<'a> {
+pub(super) struct RunningSource<'a> {
     pub source: &'a SourceKey,
     pub digest: &'a str,
     /// Whether the configuration has this unit.
@@ -32,7 +33,7 @@ pub(super) struct Candidate<'a> {
 
 /// The units of the sources that the same members can run.
 #[derive(Default)]
-struct Pool<'a> {
+struct UnitPool<'a> {
     /// By the member's place in the list.
     loads: Vec<usize>,
     own: Vec<&'a Unit>,
@@ -44,18 +45,18 @@ struct Pool<'a> {
 pub(super) fn moves<'a>(
     view: &'a View,
     me: LeaseId,
-    sources: impl Iterator<Item = Candidate<'a>>,
+    sources: impl Iterator<Item = RunningSource<'a>>,
     is_released: impl Fn(&Unit) -> bool,
 ) -> Moves {
-    let mut pools: BTreeMap<(Vec<LeaseId>, bool), Pool<'a>> = BTreeMap::new();
+    let mut pools: BTreeMap<(Vec<LeaseId>, bool), UnitPool<'a>> = BTreeMap::new();
     let mut moves = Moves::default();
-    for Candidate { source, digest, mut has } in sources {
+    for RunningSource { source, digest, mut has } in sources {
         let agreeing = view.agreeing(source, digest);
         let candidates = view.candidates(source, digest);
-        let best = candidates.iter().map(|(_, fitness)| *fitness).min().unwrap_or_default();
-        let fittest = candidates.iter().filter(|it| it.1 == best && best != Fitness::Untested);
+        let best = candidates.iter().map(|(_, eligibility)| *eligibility).min().unwrap_or_default();
+        let fittest = candidates.iter().filter(|it| it.1 == best && best != Eligibility::Untested);
         let members: Vec<LeaseId> = fittest.map(|(id, _)| *id).collect();
-        let pool = pools.entry((members.clone(), best != Fitness::Unable)).or_default();
+        let pool = pools.entry((members.clone(), best != Eligibility::Unable)).or_default();
         pool.loads.resize(members.len(), 0);
         let (first_free, mut has_rival) = (pool.free.len(), !view.may_claim(me, source, digest));
         for (unit, slot) in view.units_of(source) {

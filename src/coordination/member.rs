@@ -1,24 +1,25 @@
-//! One daemon in its group: which sources and units it starts and stops, and what it writes.
+//! One daemon as a member of its group. It decides which sources and units the daemon starts and
+//! stops, and what it writes to etcd.
 //!
-//! The host applies each update to the [`View`], hands in what has happened, and calls
-//! [`Member::poll`]. It carries the outputs out in order.
+//! The caller applies each update from etcd to the [`View`], reports what has happened, calls
+//! [`Member::poll`], and carries out the outputs in order.
 //!
-//! A member owns a unit from the revision at which its view shows so. That view also has the last
-//! record of the former owner, because both keys come through one watch.
+//! A member owns a unit as soon as its view shows it as the owner. That view also has the former
+//! owner's last record, because both keys arrive through the same watch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::balance::{self, Candidate};
-use super::holdings::{self, Holdings};
-use super::offer::{Obstacle, Offer, Stage};
-use super::session::Session;
+use super::assignments::{AssignmentStage, Assignments};
+use super::balance::{self, RunningSource};
+use super::offer::{Obstacle, Offer, OfferStage};
+use super::session::LeaseSession;
 use super::store::{LeaseId, MAX_OPERATIONS, Reply, Request, Revision, Txn, Write};
 use super::values::{Hold, MemberInfo, Profile};
-use super::writer::{Kind, Writer};
-use super::{Evidence, Fitness, Key, Record, Unit, View};
+use super::writer::{TxnKind, TxnScheduler};
+use super::{Eligibility, EligibilityEvidence, Key, Record, Unit, View};
 use crate::batch::SourceKey;
 use crate::statefile::StateFile;
 use crate::statefile::control::Stop;
@@ -60,13 +61,13 @@ pub(crate) enum Output {
 #[derive(Debug)]
 pub(crate) struct Member {
     profile: Profile,
-    session: Session,
+    session: LeaseSession,
     offers: BTreeMap<SourceKey, Offer>,
-    holdings: Holdings,
+    assignments: Assignments,
     is_leaving: bool,
-    /// The lease that `holdings` belong to, and whether the view has shown the member's key.
+    /// The lease that `assignments` belong to, and whether the view has shown the member's key.
     joined: Option<(LeaseId, bool)>,
-    writer: Writer,
+    writer: TxnScheduler,
     claims: Vec<Unit>,
     /// The version of the view that `claims` follow from, and the earliest time for another.
     balanced: (Option<u64>, Millis),
@@ -82,12 +83,12 @@ impl Member {
     pub fn new(profile: Profile, lease: Duration) -> Member {
         Member {
             profile,
-            session: Session::new(lease),
+            session: LeaseSession::new(lease),
             offers: BTreeMap::new(),
-            holdings: Holdings::default(),
+            assignments: Assignments::default(),
             is_leaving: false,
             joined: None,
-            writer: Writer::default(),
+            writer: TxnScheduler::default(),
             claims: Vec::new(),
             balanced: (None, Millis(0)),
             reported_until: Millis(0),
@@ -136,7 +137,7 @@ impl Member {
     }
 
     pub fn runs_units(&self) -> bool {
-        self.holdings.any_runs()
+        self.assignments.any_runs()
     }
 
     pub fn has_left(&self) -> bool {
@@ -163,12 +164,18 @@ impl Member {
     }
 
     /// Takes all that is known about whether the source can run here. Until the first call it can.
-    pub fn handle_evidence(&mut self, now: Millis, view: &View, source: &str, mut seen: Evidence) {
+    pub fn handle_evidence(
+        &mut self,
+        now: Millis,
+        view: &View,
+        source: &str,
+        mut seen: EligibilityEvidence,
+    ) {
         let (grace, best_other) = (self.grace(), self.others(view, source).map(|it| it.1).min());
         let Some(offer) = self.offers.get_mut(source) else { return };
-        seen.failing.retain(|unit| self.holdings.stage(unit) == Some(holdings::Stage::Running));
+        seen.failing.retain(|unit| self.assignments.stage(unit) == Some(AssignmentStage::Running));
         for unit in offer.health.update((now, grace), seen, best_other) {
-            if matches!(offer.stage, Stage::Running(_)) && self.holdings.stop(&unit) {
+            if matches!(offer.stage, OfferStage::Running(_)) && self.assignments.stop(&unit) {
                 self.outputs.push(Output::StopUnit(unit));
             }
         }
@@ -177,7 +184,8 @@ impl Member {
     /// A stuck shard cannot drain its units, so they move when the lease ends.
     pub fn handle_liveness(&mut self, now: Millis, view: &View, is_live: bool) {
         self.stuck_since = (!is_live).then(|| self.stuck_since.unwrap_or(now));
-        let has_relief = |key: &SourceKey| self.others(view, key).any(|it| it.1 == Fitness::Able);
+        let has_relief =
+            |key: &SourceKey| self.others(view, key).any(|it| it.1 == Eligibility::Able);
         if self.stuck_since.is_some_and(|at| now.since(at) >= self.session.ttl)
             && self.offers.keys().any(has_relief)
         {
@@ -190,7 +198,7 @@ impl Member {
         &self,
         view: &View,
         source: &str,
-    ) -> impl Iterator<Item = (LeaseId, Fitness)> + use<> {
+    ) -> impl Iterator<Item = (LeaseId, Eligibility)> + use<> {
         let all = self.offers.get(source).map(|offer| view.candidates(source, &offer.digest));
         let me = self.id();
         all.into_iter().flatten().filter(move |(id, _)| Some(*id) != me)
@@ -199,7 +207,8 @@ impl Member {
     /// Whether another owner has a fault, and so needs to know if this member has it too.
     pub fn is_probe_awaited(&self, view: &View, source: &SourceKey) -> bool {
         let owns = |id| view.units_of(source).any(|it| it.1.owner.is_some_and(|it| it.1 == id));
-        self.others(view, source).any(|(id, fitness)| fitness != Fitness::Able && owns(id))
+        self.others(view, source)
+            .any(|(id, eligibility)| eligibility != Eligibility::Able && owns(id))
     }
 
     pub fn is_failing(&self, unit: &Unit) -> bool {
@@ -212,7 +221,7 @@ impl Member {
     }
 
     pub fn owned<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Unit> {
-        self.holdings.of(source)
+        self.assignments.of(source)
     }
 
     /// Whether it is time for [`Member::set_report`].
@@ -229,7 +238,7 @@ impl Member {
     pub fn save(&mut self, id: SaveId, file: StateFile) {
         let is_exact = self.offers.get(&file.state.source).is_none_or(|offer| offer.is_exact);
         let taken = match self.joined {
-            Some(_) => self.holdings.handle_save(id, file, is_exact),
+            Some(_) => self.assignments.handle_save(id, file, is_exact),
             None => Err(NO_LEASE.to_owned()),
         };
         self.outputs.extend(taken.err().map(|why| Output::Saved(id, Err(why))));
@@ -237,17 +246,17 @@ impl Member {
 
     /// Records why a partition has stopped, or that it has not.
     pub fn set_stop(&mut self, unit: &Unit, stop: Option<&Stop>) {
-        self.holdings.set_stop(unit, stop);
+        self.assignments.set_stop(unit, stop);
     }
 
     pub fn handle_unit_stopped(&mut self, unit: &Unit) {
-        self.holdings.handle_stopped(unit);
+        self.assignments.handle_stopped(unit);
     }
 
     pub fn handle_source_stopped(&mut self, source: &str) {
-        self.offers.get_mut(source).into_iter().for_each(|offer| offer.stage = Stage::Idle);
-        let units: Vec<Unit> = self.holdings.of(source).cloned().collect();
-        units.iter().for_each(|unit| self.holdings.handle_stopped(unit));
+        self.offers.get_mut(source).into_iter().for_each(|offer| offer.stage = OfferStage::Idle);
+        let units: Vec<Unit> = self.assignments.of(source).cloned().collect();
+        units.iter().for_each(|unit| self.assignments.handle_stopped(unit));
     }
 
     /// Takes any reply but an update, which goes to the view and then to [`Member::handle_update`].
@@ -264,7 +273,7 @@ impl Member {
         if revision.is_none() {
             self.forget_claims();
         }
-        self.holdings.handle_committed(revision);
+        self.assignments.handle_committed(revision);
     }
 
     fn forget_claims(&mut self) {
@@ -281,28 +290,28 @@ impl Member {
         for unit in units {
             let slot = view.slot(unit);
             let claimed_at = slot.and_then(|it| it.owner).filter(|it| it.1 == me).map(|it| it.0);
-            if claimed_at == self.holdings.claimed_at(unit) {
+            if claimed_at == self.assignments.claimed_at(unit) {
                 continue;
             }
-            if let Some(holdings::Stage::Running | holdings::Stage::Stopping) =
-                self.holdings.stage(unit)
+            if let Some(AssignmentStage::Running | AssignmentStage::Stopping) =
+                self.assignments.stage(unit)
             {
                 return self
                     .session
                     .end(now, Some(format!("etcd no longer shows {unit} as its own")));
             }
             let failed = |id| Output::Saved(id, Err(format!("this member has released {unit}")));
-            self.outputs.extend(self.holdings.remove(unit).map(failed));
+            self.outputs.extend(self.assignments.remove(unit).map(failed));
             let Some(claimed_at) = claimed_at else { continue };
-            let edits = view.header(&unit.source).map(|header| Stage::Running(header.edits));
+            let edits = view.header(&unit.source).map(|header| OfferStage::Running(header.edits));
             let runs = self.offers.get(&unit.source).is_some_and(|it| Some(it.stage) == edits);
             let stored =
                 slot.and_then(|it| it.record.as_ref()).filter(|_| runs && !self.is_leaving);
             let record = stored.map(|(_, bytes)| Record::decode(unit, bytes));
-            self.holdings.add(unit.clone(), claimed_at, record.clone().and_then(Result::ok));
+            self.assignments.add(unit.clone(), claimed_at, record.clone().and_then(Result::ok));
             match record {
                 Some(it) => self.outputs.push(Output::StartUnit(unit.clone(), it.map(Box::new))),
-                None => self.holdings.handle_stopped(unit),
+                None => self.assignments.handle_stopped(unit),
             }
         }
     }
@@ -339,11 +348,11 @@ impl Member {
         let sources: Vec<SourceKey> = self.offers.keys().cloned().collect();
         sources.iter().for_each(|source| self.start_or_stop(view, source));
         self.balance(now, view);
-        self.outputs.extend(self.holdings.take_saved().map(|id| Output::Saved(id, Ok(()))));
+        self.outputs.extend(self.assignments.take_saved().map(|id| Output::Saved(id, Ok(()))));
         if let Some(txn) = self.poll_txn(now, view) {
             self.outputs.push(Output::Request(Request::Commit(txn)));
         }
-        let is_idle = self.offers.values().all(|it| it.stage == Stage::Idle);
+        let is_idle = self.offers.values().all(|it| it.stage == OfferStage::Idle);
         let request = self.session.poll_request(now, is_idle, !self.is_leaving);
         self.outputs.extend(request.map(Output::Request));
         let deadlines = self.session.deadlines().into_iter().chain(self.writer.deadlines());
@@ -364,17 +373,18 @@ impl Member {
         // etcd renews leases even when it has no space. Mirrors then go on, but a stop must end.
         let is_stuck =
             self.writer.failing_since.is_some_and(|at| now.since(at) >= self.session.ttl);
-        if is_stuck && self.offers.values().any(|it| it.is_withdrawn || it.stage == Stage::Stopping)
+        if is_stuck
+            && self.offers.values().any(|it| it.is_withdrawn || it.stage == OfferStage::Stopping)
         {
             self.session.end(now, self.writer.problem.clone());
         }
-        if self.is_leaving && self.holdings.is_empty() {
+        if self.is_leaving && self.assignments.is_empty() {
             self.session.end(now, None);
         }
         if self.session.id() != self.joined.map(|(id, _)| id) {
             self.joined = self.session.id().map(|id| (id, false));
             let failed = |id| Output::Saved(id, Err(NO_LEASE.to_owned()));
-            self.outputs.extend(self.holdings.clear().map(failed));
+            self.outputs.extend(self.assignments.clear().map(failed));
             self.writer.reset();
             self.report = None;
             self.claims.clear();
@@ -387,24 +397,24 @@ impl Member {
 
     fn start_or_stop(&mut self, view: &View, source: &SourceKey) {
         let header = view.header(source).filter(|_| self.obstacle(view, source).is_none());
-        let has_units = self.holdings.of(source).next().is_some();
+        let has_units = self.assignments.of(source).next().is_some();
         let Some(offer) = self.offers.get_mut(source) else { return };
         let source = source.clone();
         match (offer.stage, header.filter(|_| !offer.is_withdrawn)) {
-            (Stage::Idle, _) if has_units => {}
-            (Stage::Idle, None) if offer.is_withdrawn => _ = self.offers.remove(&source),
-            (Stage::Idle, Some(header)) if !self.is_leaving => {
+            (OfferStage::Idle, _) if has_units => {}
+            (OfferStage::Idle, None) if offer.is_withdrawn => _ = self.offers.remove(&source),
+            (OfferStage::Idle, Some(header)) if !self.is_leaving => {
                 let is_superseded = offer.start(view, header.edits);
                 (offer.hold, self.balanced.0) = (header.hold.clone(), None);
                 let hold = header.hold.clone();
                 self.outputs.push(Output::StartSource { source, hold, is_superseded });
             }
-            (Stage::Running(edits), Some(header)) if edits == header.edits => {
+            (OfferStage::Running(edits), Some(header)) if edits == header.edits => {
                 let is_new = std::mem::replace(&mut offer.hold, header.hold.clone()) != header.hold;
                 self.outputs.extend(is_new.then(|| Output::Hold(source, header.hold.clone())));
             }
-            (Stage::Running(_), _) => {
-                offer.stage = Stage::Stopping;
+            (OfferStage::Running(_), _) => {
+                offer.stage = OfferStage::Stopping;
                 self.claims.retain(|unit| unit.source != source);
                 let has_lease = self.joined.is_some();
                 self.outputs.push(Output::StopSource { source, has_lease });
@@ -415,32 +425,32 @@ impl Member {
 
     fn balance(&mut self, now: Millis, view: &View) {
         let Some(me) = self.id() else { return };
-        let is_running = |offer: &&Offer| matches!(offer.stage, Stage::Running(_));
+        let is_running = |offer: &&Offer| matches!(offer.stage, OfferStage::Running(_));
         let running = self.offers.values().filter(is_running);
         let releases = if self.is_leaving {
             if self.balanced.0.replace(view.version).is_some() {
                 return;
             }
             self.claims.clear();
-            running.flat_map(|offer| self.holdings.of(&offer.source)).cloned().collect()
+            running.flat_map(|offer| self.assignments.of(&offer.source)).cloned().collect()
         } else {
             let is_busy = !self.claims.is_empty() || !self.writer.is_shown_by(view);
             if is_busy || self.balanced.0 == Some(view.version) || now < self.balanced.1 {
                 return;
             }
-            let sources = running.map(|offer| Candidate {
+            let sources = running.map(|offer| RunningSource {
                 source: &offer.source,
                 digest: &offer.digest,
                 has: Box::new(offer.selector()),
             });
             let is_released =
-                |unit: &Unit| self.holdings.stage(unit) != Some(holdings::Stage::Running);
+                |unit: &Unit| self.assignments.stage(unit) != Some(AssignmentStage::Running);
             let moves = balance::moves(view, me, sources, is_released);
             let pause = Duration::from_millis((view.units().size_hint().0 / UNITS_PER_MS) as u64);
             (self.balanced, self.claims) = ((Some(view.version), now + pause), moves.claims);
             moves.releases
         };
-        let stopped = releases.into_iter().filter(|unit| self.holdings.stop(unit));
+        let stopped = releases.into_iter().filter(|unit| self.assignments.stop(unit));
         self.outputs.extend(stopped.map(Output::StopUnit));
     }
 
@@ -448,16 +458,16 @@ impl Member {
         let me = self.id()?;
         self.writer.turns(now, view).find_map(|kind| {
             let txn = match kind {
-                Kind::Member => self.announce(view, me),
-                Kind::Source => self.write_source(now, view),
-                Kind::Claims => self.claim(view, me),
-                Kind::Report => self.report.take().map(|report| Txn {
+                TxnKind::Member => self.announce(view, me),
+                TxnKind::Source => self.write_source(now, view),
+                TxnKind::Claims => self.claim(view, me),
+                TxnKind::Report => self.report.take().map(|report| Txn {
                     // A write that has timed out must not replace a newer one.
                     conditions: vec![(Key::Report(me), view.reports.get(&me).map_or(0, |it| it.0))],
                     writes: vec![Write::Put(Key::Report(me), report, Some(me))],
                 }),
-                Kind::Urgent | Kind::Progress => {
-                    self.holdings.poll_txn(view, kind == Kind::Progress)
+                TxnKind::Urgent | TxnKind::Progress => {
+                    self.assignments.poll_txn(view, kind == TxnKind::Progress)
                 }
             }?;
             self.writer.handle_sent(now, view, kind);

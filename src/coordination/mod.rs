@@ -6,13 +6,14 @@
 //!   └── lease, transactions ────┘
 //! ```
 //!
-//! A group has no leader. Every member computes the same [`balance`] from its [`View`], releases
-//! what it owns too much, and claims what is due to it. Each write is conditional on the revisions
-//! that it was decided from, so a stale view costs a retry and nothing else.
+//! A *unit* is what one member runs: a mirror's partition, or a whole routed source. A group has no
+//! leader. Every member computes the same [`balance`] from its [`View`], releases the units above
+//! its quota, and claims those that it should have. Each write is conditional on the revisions that
+//! it was decided from, so a stale view costs only a retry.
 
+mod assignments;
 mod balance;
-mod fitness;
-mod holdings;
+mod eligibility;
 mod keys;
 mod member;
 mod offer;
@@ -24,10 +25,10 @@ pub(crate) mod values;
 mod view;
 mod writer;
 
-pub(crate) use self::fitness::{Evidence, Fitness};
+pub(crate) use self::eligibility::{Eligibility, EligibilityEvidence};
 pub(crate) use self::keys::{Key, Unit};
 pub(crate) use self::member::{Member, Output, SaveId};
-pub(crate) use self::offer::{LocalState, Obstacle, Offer, Topics};
+pub(crate) use self::offer::{LocalState, Obstacle, Offer, TopicFilter};
 pub(crate) use self::record::Record;
 pub(crate) use self::report::{members_of, report};
 pub(crate) use self::values::{Header, Hold, Profile};

@@ -1,11 +1,12 @@
-//! One source that a member can run: what keeps it from running, and how its state gets into etcd.
+//! A source that this member offers to run: what prevents it from running, and how its local state
+//! is first written to etcd.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 
-use super::fitness::Health;
+use super::eligibility::EligibilityTracker;
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
@@ -14,7 +15,7 @@ use crate::statefile::control::TopicPair;
 use crate::statefile::held_topics::HeldTopics;
 
 /// Whether a mirror's configuration has a topic. etcd also keeps the records of former ones.
-pub(crate) type Topics = Box<dyn Fn(&TopicPair) -> bool>;
+pub(crate) type TopicFilter = Box<dyn Fn(&TopicPair) -> bool>;
 
 /// What `state_dir` has of a source.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub(crate) enum Obstacle {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum OfferStage {
     Idle,
     /// With the header's `edits` at the start.
     Running(u64),
@@ -55,7 +56,7 @@ pub(crate) struct Offer {
     pub(super) source: SourceKey,
     pub(super) digest: String,
     /// `None` for a routed source.
-    topics: Option<Topics>,
+    topics: Option<TopicFilter>,
     /// A new owner finds a mirror's progress in the destination's log. In balanced mode it cannot.
     pub is_exact: bool,
     /// What a failback has saved in `state_dir`. The group adopts it with the state.
@@ -64,9 +65,9 @@ pub(crate) struct Offer {
     /// The part of `local` that lists the topics which were cut over.
     pub held_topics: HeldTopics,
     since: Revision,
-    pub(super) stage: Stage,
+    pub(super) stage: OfferStage,
     pub(super) is_withdrawn: bool,
-    pub(super) health: Health,
+    pub(super) health: EligibilityTracker,
     /// The hold that was last reported.
     pub(super) hold: Hold,
     pub(super) wanted_hold: Option<Hold>,
@@ -80,7 +81,7 @@ impl Offer {
     pub fn new(
         source: SourceKey,
         digest: String,
-        topics: Option<Topics>,
+        topics: Option<TopicFilter>,
         local: LocalState,
     ) -> Offer {
         Offer {
@@ -92,9 +93,9 @@ impl Offer {
             local,
             held_topics: HeldTopics::default(),
             since: 0,
-            stage: Stage::Idle,
+            stage: OfferStage::Idle,
             is_withdrawn: false,
-            health: Health::default(),
+            health: EligibilityTracker::default(),
             hold: Hold::None,
             wanted_hold: None,
             new_records: BTreeMap::new(),
@@ -111,9 +112,9 @@ impl Offer {
         if self.since == 0 {
             self.since = view.revision;
         }
-        let (has_state, is_running) = (self.has_state(), self.stage != Stage::Idle);
-        let (digest, fitness) = (self.digest.clone(), self.health.fitness);
-        OfferInfo { digest, since: self.since, has_state, is_running, fitness }
+        let (has_state, is_running) = (self.has_state(), self.stage != OfferStage::Idle);
+        let (digest, eligibility) = (self.digest.clone(), self.health.eligibility);
+        OfferInfo { digest, since: self.since, has_state, is_running, eligibility }
     }
 
     /// Tells which units the configuration has. It asks once for the partitions of a topic.
@@ -149,7 +150,7 @@ impl Offer {
     /// Returns whether the source had state of its own, which the group has not adopted.
     pub(super) fn start(&mut self, view: &View, edits: u64) -> bool {
         let is_own = matches!(&self.local, LocalState::Own(records, _) if !records.is_empty());
-        (self.stage, self.local) = (Stage::Running(edits), LocalState::Cache);
+        (self.stage, self.local) = (OfferStage::Running(edits), LocalState::Cache);
         self.new_records.clear();
         if self.topics.is_none() {
             self.register(view, Unit::of_source(&self.source), &Record::default());
@@ -182,7 +183,7 @@ impl Offer {
             (_, Some(header)) if self.wanted_hold.as_ref().is_some_and(|it| *it != header.hold) => {
                 Header { hold: self.wanted_hold.clone()?, ..header.clone() }
             }
-            (None, Some(header)) if self.stage == Stage::Running(header.edits) => {
+            (None, Some(header)) if self.stage == OfferStage::Running(header.edits) => {
                 return self.create_records(view);
             }
             _ => return None,

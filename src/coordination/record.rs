@@ -1,4 +1,5 @@
-//! The saved state of one unit, and the way between such records and a source's files.
+//! The saved state of one unit in etcd, and the conversion between such records and a source's
+//! local files.
 //!
 //! A record holds the unit's part of the control file and of the state file, each in the format
 //! of that file without its padding. So it has their checksums and their migrations.

@@ -1,4 +1,4 @@
-//! The group as status shows it.
+//! Builds the status report of a group: its members, and what each of them owns.
 
 use std::collections::BTreeMap;
 

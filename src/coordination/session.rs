@@ -16,9 +16,9 @@ pub(super) const RETRY: Duration = Duration::from_millis(200);
 const RENEWALS: u32 = 4;
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct LeaseSession {
     pub ttl: Duration,
-    stage: Stage,
+    stage: LeaseStage,
     /// When the request in flight was sent.
     sent_at: Option<Millis>,
     next_request: Millis,
@@ -27,7 +27,7 @@ pub(super) struct Session {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LeaseStage {
     Out,
     Joined {
         id: LeaseId,
@@ -38,35 +38,41 @@ enum Stage {
     Ended(LeaseId),
 }
 
-impl Session {
-    pub fn new(ttl: Duration) -> Session {
-        Session { ttl, stage: Stage::Out, sent_at: None, next_request: Millis(0), problem: None }
+impl LeaseSession {
+    pub fn new(ttl: Duration) -> LeaseSession {
+        LeaseSession {
+            ttl,
+            stage: LeaseStage::Out,
+            sent_at: None,
+            next_request: Millis(0),
+            problem: None,
+        }
     }
 
     pub fn id(&self) -> Option<LeaseId> {
-        if let Stage::Joined { id, .. } = self.stage { Some(id) } else { None }
+        if let LeaseStage::Joined { id, .. } = self.stage { Some(id) } else { None }
     }
 
     /// The time from which the member must not send.
     pub fn until(&self) -> Millis {
-        if let Stage::Joined { until, .. } = self.stage { until } else { Millis(0) }
+        if let LeaseStage::Joined { until, .. } = self.stage { until } else { Millis(0) }
     }
 
     /// When daemons that were started together with this one have joined too.
     pub fn settled_at(&self) -> Millis {
         match self.stage {
-            Stage::Joined { since, .. } => since + self.ttl / RENEWALS,
+            LeaseStage::Joined { since, .. } => since + self.ttl / RENEWALS,
             _ => Millis::NEVER,
         }
     }
 
     pub fn is_out(&self) -> bool {
-        self.stage == Stage::Out
+        self.stage == LeaseStage::Out
     }
 
     pub fn end(&mut self, now: Millis, why: Option<String>) {
-        if let Stage::Joined { id, .. } = self.stage {
-            (self.stage, self.next_request, self.problem) = (Stage::Ended(id), now, why);
+        if let LeaseStage::Joined { id, .. } = self.stage {
+            (self.stage, self.next_request, self.problem) = (LeaseStage::Ended(id), now, why);
         }
     }
 
@@ -87,18 +93,18 @@ impl Session {
         }
         let renew_at = sent_at + self.ttl / RENEWALS;
         match (reply, self.stage) {
-            (Reply::Granted(Ok(id)), Stage::Out) => {
-                self.stage = Stage::Joined { id, since: now, until };
+            (Reply::Granted(Ok(id)), LeaseStage::Out) => {
+                self.stage = LeaseStage::Joined { id, since: now, until };
                 (self.next_request, self.problem) = (renew_at, None);
             }
-            (Reply::Renewed(_, Ok(true)), Stage::Joined { id, since, .. }) => {
-                self.stage = Stage::Joined { id, since, until };
+            (Reply::Renewed(_, Ok(true)), LeaseStage::Joined { id, since, .. }) => {
+                self.stage = LeaseStage::Joined { id, since, until };
                 (self.next_request, self.problem) = (renew_at, None);
             }
             (Reply::Renewed(_, Ok(false)), _) => {
                 self.end(now, Some("etcd no longer has the lease".into()));
             }
-            (Reply::Revoked(Ok(())), _) => self.stage = Stage::Out,
+            (Reply::Revoked(Ok(())), _) => self.stage = LeaseStage::Out,
             (
                 Reply::Granted(Err(why)) | Reply::Renewed(_, Err(why)) | Reply::Revoked(Err(why)),
                 _,
@@ -115,9 +121,9 @@ impl Session {
             return None;
         }
         let request = match self.stage {
-            Stage::Out => stays.then_some(Request::Grant(self.ttl))?,
-            Stage::Joined { id, .. } => Request::Renew(id),
-            Stage::Ended(id) => is_idle.then_some(Request::Revoke(id))?,
+            LeaseStage::Out => stays.then_some(Request::Grant(self.ttl))?,
+            LeaseStage::Joined { id, .. } => Request::Renew(id),
+            LeaseStage::Ended(id) => is_idle.then_some(Request::Revoke(id))?,
         };
         self.sent_at = Some(now);
         Some(request)

@@ -1,4 +1,5 @@
-//! What a member asks of etcd, and what it hears. `workers::etcd` performs the requests.
+//! The requests that a member sends to etcd, and their replies. `workers::etcd` performs the
+//! requests.
 
 use std::fmt;
 use std::time::Duration;

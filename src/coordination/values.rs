@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Fitness;
+use super::Eligibility;
 use super::store::Revision;
 use crate::batch::{Direction, SourceKey};
 use crate::statefile::held_topics::HeldTopics;
@@ -47,7 +47,8 @@ pub(crate) struct OfferInfo {
     /// The member may own units. It sets this before it looks for another configuration that has
     /// it set, so at most one of the two claims.
     pub is_running: bool,
-    pub fitness: Fitness,
+    #[serde(rename = "fitness")]
+    pub eligibility: Eligibility,
 }
 
 /// A source runs only while it has a header, which shows that its state is in etcd.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::store::{Entry, LeaseId, Revision, Update};
 use super::values::{Header, MemberInfo, OfferInfo};
-use super::{Fitness, Key, Unit};
+use super::{Eligibility, Key, Unit};
 use crate::batch::SourceKey;
 
 #[derive(Debug, Default)]
@@ -22,12 +22,12 @@ pub(crate) struct View {
     /// The holder of each lock.
     pub locks: BTreeMap<SourceKey, String>,
     member_revisions: BTreeMap<LeaseId, Revision>,
-    units: BTreeMap<Unit, Slot>,
+    units: BTreeMap<Unit, UnitKeys>,
 }
 
 /// The two keys of a unit.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Slot {
+pub(crate) struct UnitKeys {
     pub record: Option<(Revision, Bytes)>,
     pub owner: Option<(Revision, LeaseId)>,
 }
@@ -85,15 +85,15 @@ impl View {
         self.version += 1;
     }
 
-    fn edit(&mut self, unit: Unit, change: impl FnOnce(&mut Slot)) {
+    fn edit(&mut self, unit: Unit, change: impl FnOnce(&mut UnitKeys)) {
         let slot = self.units.entry(unit.clone()).or_default();
         change(slot);
-        if *slot == Slot::default() {
+        if *slot == UnitKeys::default() {
             self.units.remove(&unit);
         }
     }
 
-    pub fn slot(&self, unit: &Unit) -> Option<&Slot> {
+    pub fn slot(&self, unit: &Unit) -> Option<&UnitKeys> {
         self.units.get(unit)
     }
 
@@ -102,11 +102,11 @@ impl View {
         self.slot(unit).and_then(|slot| slot.record.as_ref()).map_or(0, |(revision, _)| *revision)
     }
 
-    pub fn units(&self) -> impl Iterator<Item = (&Unit, &Slot)> {
+    pub fn units(&self) -> impl Iterator<Item = (&Unit, &UnitKeys)> {
         self.units.iter()
     }
 
-    pub fn units_of(&self, source: &SourceKey) -> impl Iterator<Item = (&Unit, &Slot)> {
+    pub fn units_of(&self, source: &SourceKey) -> impl Iterator<Item = (&Unit, &UnitKeys)> {
         let units = self.units.range(Unit::of_source(source)..);
         units.take_while(move |(unit, _)| unit.source == *source)
     }
@@ -146,11 +146,11 @@ impl View {
             && running.all(|(_, offer)| offer.digest == digest)
     }
 
-    /// The members that offer the source with this digest and stay, each with its fitness.
-    pub fn candidates(&self, source: &str, digest: &str) -> Vec<(LeaseId, Fitness)> {
+    /// The members that offer the source with this digest and stay, each with its eligibility.
+    pub fn candidates(&self, source: &str, digest: &str) -> Vec<(LeaseId, Eligibility)> {
         let staying = self.members.iter().filter(|(_, member)| !member.is_leaving);
         let offers = staying.filter_map(|(id, member)| Some((*id, member.sources.get(source)?)));
-        offers.filter(|(_, it)| it.digest == digest).map(|(id, it)| (id, it.fitness)).collect()
+        offers.filter(|(_, it)| it.digest == digest).map(|(id, it)| (id, it.eligibility)).collect()
     }
 
     /// The members that offer the source with this digest, leaving ones included.

@@ -1,4 +1,5 @@
-//! When a member sends a transaction, and of which kind. One is in flight at a time.
+//! Decides when a member sends its next transaction to etcd, and of which kind. Only one
+//! transaction is in flight at a time.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(20);
 
 /// What a transaction writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TxnKind {
     /// The member's own key.
     Member,
     /// A header, or new records.
@@ -30,16 +31,16 @@ pub(super) enum Kind {
     Report,
 }
 
-impl Kind {
+impl TxnKind {
     /// Whether it is decided from the view alone, and not from the holdings.
     fn is_from_view(self) -> bool {
-        !matches!(self, Kind::Urgent | Kind::Progress | Kind::Report)
+        !matches!(self, TxnKind::Urgent | TxnKind::Progress | TxnKind::Report)
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Writer {
-    in_flight: Option<Kind>,
+pub(super) struct TxnScheduler {
+    in_flight: Option<TxnKind>,
     was_from_view: bool,
     /// The next transaction from the view waits until the view shows the last one.
     awaited: Revision,
@@ -53,11 +54,11 @@ pub(super) struct Writer {
     pub failing_since: Option<Millis>,
 }
 
-impl Writer {
+impl TxnScheduler {
     /// The kinds that may be sent now, in the order of their turns. Those from the view alternate
     /// with urgent ones, so that neither starves. Progress and reports come when they are due.
-    pub fn turns(&self, now: Millis, view: &View) -> impl Iterator<Item = Kind> + use<> {
-        use Kind::{Claims, Member, Progress, Report, Source, Urgent};
+    pub fn turns(&self, now: Millis, view: &View) -> impl Iterator<Item = TxnKind> + use<> {
+        use TxnKind::{Claims, Member, Progress, Report, Source, Urgent};
         let order = match self.was_from_view {
             true => [Progress, Report, Urgent, Member, Source, Claims],
             false => [Progress, Report, Member, Source, Claims, Urgent],
@@ -73,7 +74,7 @@ impl Writer {
 
     /// Whether the view shows every transaction that was decided from it.
     pub fn is_shown_by(&self, view: &View) -> bool {
-        !self.in_flight.is_some_and(Kind::is_from_view) && view.revision >= self.awaited
+        !self.in_flight.is_some_and(TxnKind::is_from_view) && view.revision >= self.awaited
     }
 
     pub fn is_report_due(&self, now: Millis, view: &View) -> bool {
@@ -82,12 +83,12 @@ impl Writer {
         self.reported_at.is_none_or(|at| now.since(at) >= pause.max(REPORT_INTERVAL))
     }
 
-    pub fn handle_sent(&mut self, now: Millis, view: &View, kind: Kind) {
+    pub fn handle_sent(&mut self, now: Millis, view: &View, kind: TxnKind) {
         self.in_flight = Some(kind);
-        if kind == Kind::Progress {
+        if kind == TxnKind::Progress {
             let members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
             self.progress_at = now + PROGRESS_INTERVAL.saturating_mul(members);
-        } else if kind == Kind::Report {
+        } else if kind == TxnKind::Report {
             self.reported_at = Some(now);
         } else {
             self.was_from_view = kind.is_from_view();
@@ -106,7 +107,7 @@ impl Writer {
             Some(_) => {}
             None => self.paused_until = now + if result.is_ok() { CONFLICT_PAUSE } else { RETRY },
         }
-        if kind == Kind::Member {
+        if kind == TxnKind::Member {
             self.is_member_in_doubt = revision.is_none();
         }
         self.failing_since = result.is_err().then(|| self.failing_since.unwrap_or(now));

@@ -1,4 +1,5 @@
-//! The cursor rule of every poller: the cursor passes only what can no longer change.
+//! The rule by which every polling source moves its cursor: the cursor moves only past rows that
+//! can no longer change, so that a row that commits late is not missed.
 //!
 //! The *settled* key stays behind the lowest tracking value that a row can still get. Rows beyond
 //! it are sent at once, read again until they settle, and recognized in a bounded *journal*. A
@@ -55,7 +56,7 @@ impl<K: Clone> Passed<K> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Position<K> {
+struct CursorPosition<K> {
     settled: Option<K>,
     /// The range that is counted, and the one that replaces it when that has grown.
     passed: [Passed<K>; 2],
@@ -67,7 +68,7 @@ struct Position<K> {
 
 /// Entries of a saved journal, with the greatest of their values.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-struct Group {
+struct JournalGroup {
     value: i64,
     ids: Vec<[u8; 8]>,
     /// Empty if all are 0.
@@ -80,7 +81,7 @@ pub(crate) struct SavedCursor<K> {
     settled: Option<K>,
     /// `None`: counts begin at the settled key.
     passed: Option<[Passed<K>; 2]>,
-    journal: Vec<Group>,
+    journal: Vec<JournalGroup>,
 }
 
 impl<K: Clone> SavedCursor<K> {
@@ -89,7 +90,7 @@ impl<K: Clone> SavedCursor<K> {
         entries.sort_unstable();
         let group = |entries: &[Entry]| {
             let has_versions = entries.iter().any(|entry| entry.version != 0);
-            Group {
+            JournalGroup {
                 value: entries.last().map_or(i64::MAX, |entry| entry.value),
                 ids: entries.iter().map(|entry| entry.id.to_le_bytes()).collect(),
                 versions: entries.iter().filter(|_| has_versions).map(|it| it.version).collect(),
@@ -120,10 +121,10 @@ impl<K: Clone> Default for SavedCursor<K> {
 /// the server has to be able to compare. After a rewind, reading continues at the settled key.
 #[derive(Debug)]
 pub(crate) struct Cursor<K> {
-    read: Position<K>,
+    read: CursorPosition<K>,
     /// The position at the end of each batch that moved the cursor and is not acked.
-    sealed: VecDeque<(BatchId, Position<K>)>,
-    acked: Position<K>,
+    sealed: VecDeque<(BatchId, CursorPosition<K>)>,
+    acked: CursorPosition<K>,
     /// By id and number. An entry stays until the position that forgets or replaces it is acked.
     journal: BTreeMap<(u64, u64), Entry>,
     /// The number of each entry that replaces another, and the key of that other.
@@ -140,14 +141,14 @@ impl<K: Clone + PartialEq> Default for Cursor<K> {
 impl<K: Clone + PartialEq> Cursor<K> {
     pub fn restore(SavedCursor { settled, passed, journal: groups }: SavedCursor<K>) -> Cursor<K> {
         let mut journal = BTreeMap::new();
-        for Group { value, ids, versions } in groups {
+        for JournalGroup { value, ids, versions } in groups {
             for (index, id) in ids.into_iter().map(u64::from_le_bytes).enumerate() {
                 let version = versions.get(index).copied().unwrap_or(0);
                 journal.insert((id, 0), Entry { value, id, version });
             }
         }
         let passed = passed.unwrap_or_else(|| Passed::nothing(&settled));
-        let acked = Position { settled, passed, entries: 1, forgotten: None };
+        let acked = CursorPosition { settled, passed, entries: 1, forgotten: None };
         let (sealed, replaced) = (VecDeque::new(), VecDeque::new());
         Cursor { read: acked.clone(), sealed, acked, journal, replaced, count_at: None }
     }
@@ -178,7 +179,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
     /// settled key in the result, so it can reuse the memory of the old one.
     #[inline]
     pub fn pass(&mut self, rows: u64) -> &mut Option<K> {
-        let Position { settled, passed, .. } = &mut self.read;
+        let CursorPosition { settled, passed, .. } = &mut self.read;
         if passed[1].rows >= COUNTED_ROWS {
             passed[0] = Passed { after: settled.clone(), rows: 0 };
             passed.swap(0, 1);
@@ -285,7 +286,7 @@ impl<K: Clone + PartialEq> Cursor<K> {
                 || position.settled != self.acked.settled;
             self.acked = position;
         }
-        let Position { entries, forgotten, .. } = self.acked;
+        let CursorPosition { entries, forgotten, .. } = self.acked;
         while let Some((_, key)) = self.replaced.pop_front_if(|(number, _)| *number < entries) {
             self.journal.remove(&key);
         }

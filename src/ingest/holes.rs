@@ -1,4 +1,5 @@
-//! Holes: offsets that a server never gave out, or whose messages it lost.
+//! Finds the last message before a *hole*: a range of offsets that a server never assigned, or
+//! whose messages it lost in a crash.
 //!
 //! A partition with one replica reserves offsets ahead, and after a crash it continues above the
 //! reservation. A poll from inside a hole returns the first message after it. No poll reads

@@ -1,25 +1,25 @@
 //! The reader of one Iggy partition: it chooses the next poll and interprets the reply.
 //!
-//! The reader owns the cursor (the next offset to read, ahead of the acks) and the size of the next
-//! poll. After a reconnect, an empty reply or a stall it polls from one message earlier, which must
-//! equal the last one read and so proves the history. It never accepts a jump by itself: only
-//! further polls can show a gap or a hole.
+//! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position.
+//! After a reconnect, an empty reply or a long pause, it polls from one message earlier. This
+//! *overlap* message must equal the last one read, which shows that the log has not been replaced.
+//! The reader never accepts a jump in the offsets by itself, because only further polls can explain
+//! it.
 //!
-//! A server that limits replies by bytes is asked for all that fits the reservation. Otherwise the
-//! count follows from the size of earlier messages, and a reply that is too large is lost.
+//! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
+//! other servers the message count is estimated from earlier messages, and a reply that turns out
+//! too large is lost with its connection.
 
-mod fetched;
-
+use std::ops::Range;
 use std::time::Duration;
 
-pub(crate) use self::fetched::Fetched;
 use super::history::{end_of_log_read, fingerprint};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::{self, Sabotage, UnitSabotage};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
@@ -27,61 +27,63 @@ use crate::time::Millis;
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// After two messages within this time, a third one is expected for as long.
+/// When two messages arrive within this time, the partition counts as active for as long again.
 pub(crate) const ACTIVE_FOR: Duration = Duration::from_secs(5);
-/// A reply with messages is isolated if the one before it came at least this much earlier.
+/// A reply with messages counts as isolated if the previous such reply came at least this much
+/// earlier.
 const ISOLATED_AFTER: Duration = Duration::from_secs(1);
 /// After this many isolated replies in a row, no second message is expected soon after a first.
 const ISOLATED_IN_A_ROW: u8 = 2;
 /// How many polls are made between two messages that arrive at a steady pace.
-const PAUSES: u32 = 3;
+const POLLS_PER_INTERVAL: u32 = 3;
 /// A reply with this many messages is followed by the next poll at once.
-const DENSE: u32 = 8;
-/// After a longer interval between replies, the next poll verifies the history.
+const DENSE_MESSAGES: u32 = 8;
+/// If the latest reply is older than this, the next poll includes the overlap message.
 pub const STALL: Duration = Duration::from_secs(1);
-/// Most messages one poll asks for: bounds the server's work on tiny messages.
+/// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the count grows after a full reply.
-const GROWTH: u32 = 8;
+const COUNT_GROWTH: u32 = 8;
 /// Bytes assumed per message before the first reply.
 const SIZE_GUESS: u64 = 4096;
-/// Least reservation of a poll: a larger message in a quiet partition should not cost the
-/// connection.
+/// The least memory reserved for a reply, so that an unexpectedly large message in a quiet
+/// partition does not end the connection.
 pub const RESERVE_LEAST: u64 = 64 * 1024;
-/// Reply header, record headers and slack on top of the messages' own bytes.
+/// The bytes reserved for the headers of a reply and of its records, in addition to the messages.
 const REPLY_SLACK: u64 = 4096;
 
 /// A poll to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollRequest {
-    /// Where to start.
+    /// The offset or the end of the log at which the poll starts.
     pub from: PollFrom,
-    /// How many messages.
+    /// The most messages to return.
     pub count: u32,
-    /// Reply bytes to reserve before asking.
+    /// The bytes to reserve for the reply before the poll is sent.
     pub reserve: u64,
 }
 
 /// The interpretation of a poll reply.
 #[derive(Debug)]
 pub enum Outcome {
-    /// New records in order.
+    /// The reply has new records, which continue at the cursor.
     Records(Box<Run>),
-    /// Caught up.
+    /// The reply has no new message to copy.
     Idle,
     /// The log is empty, is shorter than before, or returns nothing where it has messages. The
     /// server may be starting: look up the topic's identity and poll again later.
     NotReady(String),
-    /// The log lacks the next offset: poll its earliest message.
+    /// The reply begins above the requested offset. Poll the log's earliest message to find out
+    /// why.
     Jump {
-        /// First offset it returned.
+        /// The first offset in the reply.
         found: u64,
     },
-    /// The reply does not fit what was asked: reconnect and poll again.
+    /// The reply does not match the request. Reconnect and poll again.
     Wrong(String),
     /// A different message is at the offset of the last one read.
     OtherHistory(String),
-    /// A record that must not be sent on.
+    /// A record has failed its checks, and must not be copied.
     Bad(RecordError),
 }
 
@@ -90,76 +92,81 @@ pub enum Outcome {
 pub struct Reader {
     verify: Verify,
     cursor: u64,
+    /// The message before the cursor, if it is known.
     last: Option<Fingerprint>,
-    /// Whether the copy starts at a cursor that was given as a number, which may be past the log's
-    /// end.
-    ahead: bool,
-    prove: bool,
+    /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
+    is_before_start: bool,
+    /// Whether the next poll must include the overlap message.
+    needs_overlap: bool,
+    /// The poll in flight.
     asked: Option<PollRequest>,
-    /// The server cuts a reply at its reservation.
+    /// Whether the server truncates a reply to the reserved bytes.
     limits_bytes: bool,
     /// See [`Reader::keep_partial_records`].
     keeps_partial: bool,
-    per_message: u64,
+    /// A cautiously high estimate of the bytes of one message.
+    message_size_estimate: u64,
     /// The mean bytes of a message in the latest reply that had any.
-    latest_per_message: u64,
-    record: RecordSize,
+    latest_message_size: u64,
+    record_size: RecordSize,
     count: u32,
-    /// The last reply brought nothing.
+    /// Whether the latest reply had no new message.
     was_empty: bool,
-    /// Messages arrive so fast that polls follow each other at once.
+    /// Whether messages arrive so fast that each poll follows the previous reply at once.
     is_dense: bool,
     /// The pause before the next poll.
-    idle: Duration,
+    pause_length: Duration,
     /// When messages last arrived.
-    found_at: Millis,
-    /// A moving average of the time between such replies.
-    gap: Duration,
-    /// How many of the latest such replies were isolated.
-    isolated: u8,
+    messages_arrived_at: Millis,
+    /// A moving average of the time between replies that have messages.
+    arrival_interval: Duration,
+    /// How many of the latest replies with messages were isolated; see [`ISOLATED_AFTER`].
+    isolated_replies: u8,
     active_until: Millis,
     next_at: Millis,
     back_off_until: Millis,
     replied_at: Millis,
+    /// The end offset that upstream last reported.
     end: u64,
-    heard_end: bool,
+    has_reported_end: bool,
     /// When the last poll was sent.
     asked_at: Millis,
-    /// `end` covers everything that upstream held at this time.
+    /// The time at which `end` was last confirmed: upstream had no later message then.
     end_as_of: Option<Millis>,
-    /// A cursor, and an end above it that upstream reports although it has lost those messages.
+    /// A cursor, and a higher end that upstream keeps reporting although a crash has lost the
+    /// messages in between.
     lost_end: Option<(u64, u64)>,
     not_ready_since: Option<Millis>,
 }
 
 impl Reader {
-    /// A reader at offset 0; [`Reader::seek`] before use.
+    /// Creates a reader at offset 0. Call [`Reader::seek`] before the first poll.
     pub fn new(verify: Verify) -> Reader {
         Reader {
             verify,
             cursor: 0,
             last: None,
-            ahead: false,
-            prove: false,
+            is_before_start: false,
+            needs_overlap: false,
             asked: None,
             limits_bytes: false,
             keeps_partial: false,
-            per_message: SIZE_GUESS,
-            latest_per_message: SIZE_GUESS,
-            record: RecordSize::default(),
+            message_size_estimate: SIZE_GUESS,
+            latest_message_size: SIZE_GUESS,
+            record_size: RecordSize::default(),
             count: 1,
             was_empty: false,
             is_dense: false,
-            idle: Duration::ZERO,
-            found_at: Millis(0),
-            gap: Duration::ZERO,
-            isolated: 0,
+            pause_length: Duration::ZERO,
+            messages_arrived_at: Millis(0),
+            arrival_interval: Duration::ZERO,
+            isolated_replies: 0,
             active_until: Millis(0),
             next_at: Millis(0),
             back_off_until: Millis(0),
             replied_at: Millis(0),
             end: 0,
-            heard_end: false,
+            has_reported_end: false,
             asked_at: Millis(0),
             end_as_of: None,
             lost_end: None,
@@ -171,34 +178,36 @@ impl Reader {
     pub fn seek(&mut self, cursor: u64, last: Option<Fingerprint>) {
         self.cursor = cursor;
         self.last = last;
-        self.ahead = false;
+        self.is_before_start = false;
         self.end_as_of = None;
-        self.prove = last.is_some();
+        self.needs_overlap = last.is_some();
         self.asked = None;
-        self.wake();
+        self.make_poll_due();
         self.not_ready_since = None;
     }
 
     /// Marks the cursor as an explicit start offset. The reader counts as caught up until the log
     /// reaches it. This lasts until the first record or the next [`Reader::seek`].
     pub fn wait_for_cursor(&mut self) {
-        self.ahead = true;
+        self.is_before_start = true;
     }
 
     /// Forgets the outstanding poll after a reconnect.
     pub fn reconnected(&mut self) {
         self.asked = None;
-        self.prove = self.last.is_some();
-        self.wake();
+        self.needs_overlap = self.last.is_some();
+        self.make_poll_due();
         self.next_at = self.back_off_until;
     }
 
-    /// Whether the server of the next poll limits replies by bytes.
+    /// Sets whether the server that gets the next poll can limit its reply by bytes.
     pub(crate) fn set_limits_bytes(&mut self, limits_bytes: bool) {
         self.limits_bytes = limits_bytes;
     }
 
-    /// Keeps the message of an idle poll although its record may go on, so that it is read once.
+    /// An idle reader polls for one message, and normally reads a record again if that message is
+    /// only its beginning. With `keeps`, it accepts the partial record, so that no message is read
+    /// twice.
     pub(crate) fn keep_partial_records(&mut self, keeps: bool) {
         self.keeps_partial = keeps;
     }
@@ -213,28 +222,31 @@ impl Reader {
         self.cursor.checked_sub(1).zip(self.last)
     }
 
-    /// Upstream has no message from the cursor to `end`, which it still reports after a crash.
+    /// Treats the reported `end` as equal to the cursor, because a crash has lost all messages in
+    /// between.
     pub(crate) fn ignore_end(&mut self, end: u64) {
         self.lost_end = Some((self.cursor, end));
         self.end = self.stored_end(self.end);
         self.not_ready_since = None;
     }
 
-    /// The offset that upstream's next message has at least.
+    /// The lowest offset that upstream's next message can have.
     pub(crate) fn awaited_offset(&self) -> u64 {
-        self.lost_end.filter(|(cursor, _)| *cursor == self.cursor).map_or(self.cursor, |it| it.1)
+        self.lost_end
+            .filter(|(cursor, _)| *cursor == self.cursor)
+            .map_or(self.cursor, |(_, end)| end)
     }
 
     fn stored_end(&self, reported: u64) -> u64 {
         if self.lost_end == Some((self.cursor, reported)) { self.cursor } else { reported }
     }
 
-    /// A poll is outstanding.
+    /// Whether a poll is in flight.
     pub fn is_waiting(&self) -> bool {
         self.asked.is_some()
     }
 
-    /// Next offset the log will give out, as last seen.
+    /// The offset of upstream's next message as last reported, but not less than the cursor.
     pub fn end(&self) -> u64 {
         self.end.max(self.cursor)
     }
@@ -246,23 +258,24 @@ impl Reader {
 
     /// Whether upstream has reported an end offset.
     pub fn knows_end(&self) -> bool {
-        self.heard_end
+        self.has_reported_end
     }
 
-    /// The reported end covers everything that upstream held at this time. Topic lookups do not
-    /// count, because their counters may lag.
+    /// The time at which the reported end was last confirmed: upstream had no later message then.
+    /// Topic lookups do not confirm it, because their counters may lag.
     pub(crate) fn end_as_of(&self) -> Option<Millis> {
         self.end_as_of
     }
 
-    /// A request that was sent at `asked_at` has confirmed the reported end.
+    /// Records that a request sent at `asked_at` has confirmed the reported end.
     pub(crate) fn confirm_end(&mut self, asked_at: Millis) {
         self.end_as_of = self.end_as_of.max(Some(asked_at));
     }
 
-    /// Takes the end from a topic lookup, while this reader does not poll.
+    /// Takes the end offset from a topic lookup, which keeps the lag current while this reader does
+    /// not poll.
     pub fn saw_end(&mut self, end: u64) {
-        self.heard_end = true;
+        self.has_reported_end = true;
         self.end = self.stored_end(end);
     }
 
@@ -276,9 +289,10 @@ impl Reader {
         self.replied_at
     }
 
-    /// True when the pauses between polls have reached their longest.
+    /// Whether the partition is idle, that is, whether the pause between polls has grown to its
+    /// maximum.
     pub fn is_idle(&self) -> bool {
-        self.idle >= IDLE_LONGEST
+        self.pause_length >= IDLE_LONGEST
     }
 
     /// Until when another message is expected, because the latest two came close together.
@@ -288,7 +302,8 @@ impl Reader {
 
     /// Whether the last reply came soon after messages that were not isolated.
     pub(crate) fn was_busy_lately(&self) -> bool {
-        self.replied_at.since(self.found_at) < ACTIVE_FOR && self.isolated < ISOLATED_IN_A_ROW
+        self.replied_at.since(self.messages_arrived_at) < ACTIVE_FOR
+            && self.isolated_replies < ISOLATED_IN_A_ROW
     }
 
     /// Since when the log has been shorter than before.
@@ -296,7 +311,8 @@ impl Reader {
         self.not_ready_since
     }
 
-    /// Restarts that timer at the next reply, because the log was unreachable meanwhile.
+    /// Restarts the time of [`Reader::not_ready_since`], because the server was unreachable
+    /// meanwhile.
     pub fn forget_not_ready(&mut self) {
         self.not_ready_since = None;
     }
@@ -312,12 +328,12 @@ impl Reader {
         self.next_at = at;
     }
 
-    /// Pause until `at`.
+    /// Sends no poll before `at`, unless the connection is replaced.
     pub fn sleep_until(&mut self, at: Millis) {
         self.next_at = at;
     }
 
-    /// No poll is due until [`Reader::nudge`], a seek or a new connection.
+    /// Suspends polling until [`Reader::nudge`], a seek or a new connection.
     pub(crate) fn park(&mut self) {
         self.next_at = Millis::NEVER;
     }
@@ -331,10 +347,10 @@ impl Reader {
         if self.asked.is_some() || now < self.next_at {
             return None;
         }
-        let prove = self.must_prove(now);
+        let prove = self.includes_overlap(now);
         let lead = u64::from(prove);
-        let fits = (target / self.per_message.max(1)).clamp(1, u64::from(COUNT_MOST));
-        let count = self.wanted().min(fits) + lead;
+        let fits = (target / self.message_size_estimate.max(1)).clamp(1, u64::from(COUNT_MOST));
+        let count = self.wanted_count().min(fits) + lead;
         let (from, reserve) = (PollFrom::Offset(self.cursor - lead), self.reserve_for(count));
         if self.limits_bytes && self.reserve_for(1 + lead) <= target {
             return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
@@ -342,36 +358,40 @@ impl Reader {
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
     }
 
-    /// The message count and expected bytes of a poll of about `size` that ends with a record.
+    /// For a poll of about `size` bytes, returns a message count that is likely to end with a whole
+    /// record, and the expected bytes of the reply.
     pub(crate) fn whole_records(&self, size: u64) -> (u64, u64) {
-        let count = self.record.round(size / self.per_message.max(1));
-        (count, count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK))
+        let count = self.record_size.round(size / self.message_size_estimate.max(1));
+        (count, count.saturating_mul(self.message_size_estimate).saturating_add(REPLY_SLACK))
     }
 
-    /// Limits a poll to `count` new messages. Its reservation stays.
+    /// Limits `poll` to `count` new messages, without changing the memory that it reserves.
     pub(crate) fn shorten(&self, now: Millis, poll: PollRequest, count: u64) -> PollRequest {
-        let count = u32::try_from(count + u64::from(self.must_prove(now))).unwrap_or(u32::MAX);
+        let count =
+            u32::try_from(count + u64::from(self.includes_overlap(now))).unwrap_or(u32::MAX);
         PollRequest { count: poll.count.min(count), ..poll }
     }
 
     fn reserve_for(&self, count: u64) -> u64 {
-        let expected = count.saturating_mul(self.per_message).saturating_add(REPLY_SLACK);
+        let expected = count.saturating_mul(self.message_size_estimate).saturating_add(REPLY_SLACK);
         expected.saturating_add(expected / 2).max(RESERVE_LEAST)
     }
 
     /// The known upstream backlog that the next poll would fetch if it had room, in bytes.
     pub fn appetite(&self) -> u64 {
-        self.wanted().min(self.end.saturating_sub(self.cursor)).saturating_mul(self.per_message)
+        self.wanted_count()
+            .min(self.end.saturating_sub(self.cursor))
+            .saturating_mul(self.message_size_estimate)
     }
 
     /// The estimated bytes of one message in a reply.
     pub(crate) fn message_size(&self) -> u64 {
-        self.per_message
+        self.message_size_estimate
     }
 
     /// The likely bytes of one message. [`Reader::message_size`] errs on the high side instead.
     pub(crate) fn likely_message_size(&self) -> u64 {
-        self.latest_per_message
+        self.latest_message_size
     }
 
     /// Lets the next poll ask for `count` messages of a known backlog, without the usual steps by
@@ -384,8 +404,8 @@ impl Reader {
     /// The most messages that are likely to fit into `bytes`, and at least one. They end with a
     /// record, unless not even one record fits and `may_cut` allows a part of it.
     pub(crate) fn count_within(&self, bytes: u64, may_cut: bool) -> u64 {
-        let count = (bytes / self.latest_per_message).clamp(1, u64::from(COUNT_MOST));
-        let whole = self.record.round(count);
+        let count = (bytes / self.latest_message_size).clamp(1, u64::from(COUNT_MOST));
+        let whole = self.record_size.round(count);
         if may_cut { whole.min(count) } else { whole }
     }
 
@@ -394,7 +414,8 @@ impl Reader {
         self.asked = Some(ask);
     }
 
-    /// Like [`Reader::asked`], with the time that dates the end in the reply.
+    /// Like [`Reader::asked`], but also records the time, at which the reply will confirm the log's
+    /// end.
     pub(crate) fn asked_at(&mut self, now: Millis, ask: PollRequest) {
         self.asked_at = now;
         self.asked(ask);
@@ -404,9 +425,10 @@ impl Reader {
     /// estimate.
     pub fn too_large(&mut self, size: u64) {
         let count = self.asked.take().map_or(1, |ask| u64::from(ask.count));
-        // Only a single message exceeds a limit in bytes.
+        // A server that limits replies by bytes exceeds the limit only for a single message.
         let count = if self.limits_bytes { 1 } else { count };
-        self.per_message = (size / count.max(1)).max(self.per_message.saturating_mul(2));
+        self.message_size_estimate =
+            (size / count.max(1)).max(self.message_size_estimate.saturating_mul(2));
         self.count = (self.count / 2).max(1);
     }
 
@@ -415,12 +437,13 @@ impl Reader {
         self.asked = None;
     }
 
-    /// A reply. Every outcome but [`Outcome::Records`] leaves the cursor where it was.
+    /// Interprets the reply to the poll in flight. Only [`Outcome::Records`] moves the cursor.
     pub fn replied(&mut self, now: Millis, polled: Polled) -> Outcome {
         self.handle_reply(now, polled, None)
     }
 
-    /// The same, for a reply that may have been scanned while it arrived.
+    /// Like [`Reader::replied`], for a reply whose records the driver may have `scanned` while they
+    /// arrived.
     pub(crate) fn handle_reply(
         &mut self,
         now: Millis,
@@ -439,15 +462,16 @@ impl Reader {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
-        self.heard_end = true;
+        self.has_reported_end = true;
         let Some(run) = run else {
-            return self.replied_empty(now, asked, &polled);
+            return self.handle_empty_reply(now, asked, &polled);
         };
         self.end = self.stored_end(polled.current_offset.saturating_add(1)).max(run.next_offset());
         match self.accept(asked, run) {
             Ok(run) => {
-                // A poll from below the cursor has proven the history.
-                self.prove &= asked == self.cursor;
+                // A poll from below the cursor has just shown that the overlap message is
+                // unchanged.
+                self.needs_overlap &= asked == self.cursor;
                 self.confirm_end(self.asked_at);
                 self.advance(now, ask, polled.count, run, size)
             }
@@ -475,21 +499,26 @@ impl Reader {
 
     /// Moves the cursor past a reply that was read ahead, and returns its new messages. The reply
     /// must repeat the last message read and add one; otherwise returns `None` and changes nothing.
-    pub(crate) fn join(&mut self, fetched: Fetched) -> Option<Run> {
+    pub(crate) fn join(&mut self, fetched: ReadAheadReply) -> Option<Run> {
         let (end, time, size) = (fetched.end, fetched.time.clone(), fetched.size);
-        let run = fetched.after(self.last_read()?)?;
-        // The reply may be older than others, so it never lowers the end or its date.
-        (self.end, self.replied_at) = (self.end.max(end), self.replied_at.max(time.end));
+        let (last_offset, last_message) = self.last_read()?;
+        let run = fetched.after(last_offset, last_message)?;
+        // The reply may be older than others, so it must not lower the end or the time of its
+        // confirmation.
+        self.end = self.end.max(end);
+        self.replied_at = self.replied_at.max(time.end);
         self.confirm_end(time.start);
-        self.learn(size.0, size.1);
-        (self.cursor, self.last) = (run.next_offset(), run.last().map(|last| fingerprint(&last)));
-        // The next poll runs on another connection, which has to show the same history.
-        self.prove = true;
+        self.update_size_estimate(size.0, size.1);
+        self.cursor = run.next_offset();
+        self.last = run.last().map(|last| fingerprint(&last));
+        // The range came over another connection, so the next poll must show that its own server
+        // has the same log.
+        self.needs_overlap = true;
         Some(run)
     }
 
     /// The number of new messages to request. An idle poll uses the minimum.
-    fn wanted(&self) -> u64 {
+    fn wanted_count(&self) -> u64 {
         if self.is_probing() { 1 } else { u64::from(self.count) }
     }
 
@@ -498,20 +527,23 @@ impl Reader {
         self.was_empty || self.is_idle()
     }
 
-    /// Whether the next poll repeats the last message that was read, to prove the history.
-    pub(crate) fn must_prove(&self, now: Millis) -> bool {
+    /// Whether the next poll includes the overlap message, to check that the log has not been
+    /// replaced.
+    pub(crate) fn includes_overlap(&self, now: Millis) -> bool {
         let stalled = now.since(self.replied_at) > STALL;
-        (self.prove || stalled) && self.last.is_some() && self.cursor > 0
+        (self.needs_overlap || stalled) && self.last.is_some() && self.cursor > 0
     }
 
-    fn replied_empty(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
-        self.prove = true;
-        self.pause(now);
-        // A poll below the cursor must return a message. At the cursor, the log may end.
+    fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
+        self.needs_overlap = true;
+        self.schedule_after_empty(now);
+        // A poll for the overlap message must return it. Only a poll at the cursor may come back
+        // empty.
         self.end = self.stored_end(end_of_log_read(polled, self.cursor));
-        let not_there_yet = self.ahead && self.end < self.cursor;
+        let not_there_yet = self.is_before_start && self.end < self.cursor;
         let caught_up = asked == self.cursor && (self.end == self.cursor || not_there_yet);
-        // Retention may have removed everything up to the end: then the end has not moved.
+        // The overlap message may be missing because retention has emptied the log. The end is then
+        // still at the cursor.
         let emptied = asked < self.cursor && self.end == self.cursor && self.end > 0;
         if caught_up || emptied {
             self.not_ready_since = None;
@@ -525,8 +557,8 @@ impl Reader {
         ))
     }
 
-    /// Checks where a reply begins and removes the message that proves the history. Messages before
-    /// a hole are kept, and the next poll finds the hole.
+    /// Checks that a reply begins at the requested offset, and compares and removes the overlap
+    /// message. Messages before a hole are kept, and the next poll finds the hole.
     fn accept(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
@@ -563,93 +595,212 @@ impl Reader {
         run: Option<Run>,
         size: u64,
     ) -> Outcome {
-        // The proof alone does not show that the log returns the messages that it reports.
+        // The overlap message alone does not show that the server returns the later messages that
+        // it reports.
         if run.is_some() || self.end <= self.cursor {
             self.not_ready_since = None;
         }
-        self.learn(count, size);
+        self.update_size_estimate(count, size);
         // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
         let cut = (count >= ask.count || self.limits_bytes) && self.end > until;
-        // An idle poll asks for one message. Its record is read again whole, to be sent unchanged.
+        // An idle poll asks for one message, which may be only the start of a record. Read that
+        // record again whole, so that it can be sent on unchanged.
         let rereads = cut && self.is_probing() && !self.keeps_partial;
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
             if self.end > self.cursor {
                 // The reply held only the overlap message or a partial record, so request more.
-                let growth = if self.limits_bytes { COUNT_MOST } else { GROWTH };
+                let growth = if self.limits_bytes { COUNT_MOST } else { COUNT_GROWTH };
                 self.count = self.count.max(2).saturating_mul(growth).min(COUNT_MOST);
-                self.wake();
+                self.make_poll_due();
                 return Outcome::Idle;
             }
-            self.prove = true;
-            self.pause(now);
+            self.needs_overlap = true;
+            self.schedule_after_empty(now);
             return Outcome::Idle;
         };
         self.cursor = run.next_offset();
-        self.record.handle_reply(&run);
+        self.record_size.handle_reply(&run);
         self.last = run.last().map(|last| fingerprint(&last));
-        self.ahead = false;
-        self.found(now, count);
+        self.is_before_start = false;
+        self.schedule_after_messages(now, count);
         if count >= ask.count || cut {
             let base = if self.limits_bytes { self.count.max(count) } else { self.count };
-            self.count = base.saturating_mul(GROWTH).min(COUNT_MOST);
+            self.count = base.saturating_mul(COUNT_GROWTH).min(COUNT_MOST);
         }
         Outcome::Records(Box::new(run))
     }
 
-    fn learn(&mut self, messages: u32, size: u64) {
+    fn update_size_estimate(&mut self, messages: u32, size: u64) {
         let seen = size.div_ceil(u64::from(messages.max(1)));
-        self.latest_per_message = seen.max(1);
-        // The estimate rises at once and falls slowly, because too low a value costs a connection.
-        self.per_message = if seen >= self.per_message {
+        self.latest_message_size = seen.max(1);
+        // The estimate rises at once and falls slowly, because a reply that exceeds its reservation
+        // ends the connection.
+        self.message_size_estimate = if seen >= self.message_size_estimate {
             seen + seen / 4
         } else {
-            (self.per_message * 3 + seen) / 4
+            (self.message_size_estimate * 3 + seen) / 4
         }
         .max(64);
     }
 
     /// Schedules the next poll after a reply with messages.
-    fn found(&mut self, now: Millis, count: u32) {
-        self.is_dense |= count >= DENSE;
-        let silence =
-            if self.found_at == Millis(0) { ACTIVE_FOR } else { now.since(self.found_at) };
-        self.isolated = if silence < ISOLATED_AFTER { 0 } else { self.isolated.saturating_add(1) };
+    fn schedule_after_messages(&mut self, now: Millis, count: u32) {
+        self.is_dense |= count >= DENSE_MESSAGES;
+        let silence = if self.messages_arrived_at == Millis(0) {
+            ACTIVE_FOR
+        } else {
+            now.since(self.messages_arrived_at)
+        };
+        self.isolated_replies =
+            if silence < ISOLATED_AFTER { 0 } else { self.isolated_replies.saturating_add(1) };
         if silence < ACTIVE_FOR {
             self.active_until = now + ACTIVE_FOR;
         }
-        // A long silence does not predict the pace that follows. Messages found by the first poll
-        // show only that the pause was too long.
-        let most = if self.was_empty { (self.gap + IDLE_FIRST) * 2 } else { Duration::ZERO };
-        let since = now.since(self.found_at).min(most);
-        (self.gap, self.found_at) = ((self.gap + since) / 2, now);
-        self.wake();
+        // Limit the sample, because a long silence does not predict the pace that follows. If the
+        // first poll already found messages, the pause was too long, so the sample is zero.
+        let most =
+            if self.was_empty { (self.arrival_interval + IDLE_FIRST) * 2 } else { Duration::ZERO };
+        let since = now.since(self.messages_arrived_at).min(most);
+        self.arrival_interval = (self.arrival_interval + since) / 2;
+        self.messages_arrived_at = now;
+        self.make_poll_due();
         if self.end <= self.cursor && !self.is_dense {
-            self.delay_poll(now, self.gap / PAUSES);
+            self.delay_poll(now, self.arrival_interval / POLLS_PER_INTERVAL);
         }
     }
 
     /// Schedules the next poll after an empty reply. Overdue messages double the pause.
-    fn pause(&mut self, now: Millis) {
-        let is_late = now.since(self.found_at) > self.gap * 2;
-        self.delay_poll(now, if is_late { self.idle * 2 } else { self.gap / PAUSES });
-        (self.was_empty, self.is_dense) = (true, false);
+    fn schedule_after_empty(&mut self, now: Millis) {
+        let is_late = now.since(self.messages_arrived_at) > self.arrival_interval * 2;
+        self.delay_poll(
+            now,
+            if is_late {
+                self.pause_length * 2
+            } else {
+                self.arrival_interval / POLLS_PER_INTERVAL
+            },
+        );
+        self.was_empty = true;
+        self.is_dense = false;
     }
 
     /// Delays the next poll by `pause`, rounded up to whole milliseconds. A distant partition whose
     /// messages come one by one is idle at once, because the short pauses would only cost traffic.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
         let is_distant = now.since(self.asked_at) >= LONG_PATH;
-        let is_sparse = self.isolated >= ISOLATED_IN_A_ROW && now < self.active_until;
+        let is_sparse = self.isolated_replies >= ISOLATED_IN_A_ROW && now < self.active_until;
         let shortest = if is_distant && is_sparse { IDLE_LONGEST } else { IDLE_FIRST };
-        self.idle = pause.clamp(shortest, IDLE_LONGEST);
-        self.next_at = now + (self.idle + Duration::from_micros(999));
+        self.pause_length = pause.clamp(shortest, IDLE_LONGEST);
+        self.next_at = now + (self.pause_length + Duration::from_micros(999));
     }
 
-    fn wake(&mut self) {
+    fn make_poll_due(&mut self) {
         self.was_empty = false;
-        self.idle = Duration::ZERO;
+        self.pause_length = Duration::ZERO;
         self.next_at = Millis(0);
+    }
+}
+
+/// The reply to a read-ahead poll. Its records are checked, and it waits for the reader's cursor to
+/// reach it.
+#[derive(Debug)]
+pub(crate) struct ReadAheadReply {
+    run: Run,
+    /// The end offset of the log, as this reply reports it.
+    end: u64,
+    /// The time from the request to the arrival of the reply.
+    time: Range<Millis>,
+    /// The number of messages in the reply, and their bytes.
+    size: (u32, u64),
+}
+
+impl ReadAheadReply {
+    /// Checks a reply in the same way as `reader` checks its own. Returns `None` if the reply has
+    /// no messages or a damaged record.
+    pub fn new(
+        reader: &Reader,
+        time: Range<Millis>,
+        mut polled: Polled,
+        scanned: Option<Box<Scanned>>,
+    ) -> Option<ReadAheadReply> {
+        let size = (polled.count, polled.records.len() as u64);
+        let run = polled.take_scanned(reader.verify, scanned).ok()??;
+        let end = polled.current_offset.saturating_add(1).max(run.next_offset());
+        Some(ReadAheadReply { run, end, time, size })
+    }
+
+    /// See [`Run::overhead`].
+    pub fn overhead(&self) -> u64 {
+        self.run.overhead()
+    }
+
+    /// Returns the messages that follow `message` at `offset`. Returns `None` if the reply lacks
+    /// that message, or has none after it.
+    fn after(self, offset: u64, message: Fingerprint) -> Option<Run> {
+        let run = self.run.from_offset(offset).filter(|run| run.first_offset() == offset)?;
+        (fingerprint(&run.first()?) == message).then_some(())?;
+        run.from_offset(offset + u64::from(!UnitSabotage::OverlapKept.is_on()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::iggy_wire::build::{Message, build_record};
+
+    /// A reply with these offsets of a log that ends at `end`. Each history has other payloads.
+    fn reply(offsets: Range<u64>, end: u64, history: &[u8]) -> Polled {
+        let message =
+            |offset: u64| Message { id: offset.into(), payload: history, ..Message::default() };
+        let batch = build_record(&offsets.clone().map(message).collect::<Vec<_>>());
+        let batch = batch.unwrap();
+        let (count, records) = (batch.count(), batch.stored(0, offsets.start, 0));
+        Polled { partition: 0, current_offset: end - 1, count, records }
+    }
+
+    /// A reader that has read 10 of 100 messages at 1,000 ms.
+    fn reader() -> Reader {
+        let mut reader = Reader::new(Verify::Full);
+        let poll = PollRequest { from: PollFrom::Offset(0), count: 10, reserve: RESERVE_LEAST };
+        reader.asked_at(Millis(1000), poll);
+        let outcome = reader.replied(Millis(1001), reply(0..10, 100, b"a"));
+        assert!(matches!(outcome, Outcome::Records(_)));
+        reader
+    }
+
+    fn join(reader: &mut Reader, asked_at: u64, polled: Polled) -> Option<Range<u64>> {
+        let fetched =
+            ReadAheadReply::new(reader, Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
+        reader.join(fetched).map(|run| run.first_offset()..run.next_offset())
+    }
+
+    #[test]
+    fn a_range_counts_only_if_it_overlaps_the_last_message_and_goes_on() {
+        for (offsets, history, expected) in [
+            (9..20, b"a", Some(10..20)),
+            (4..20, b"a", Some(10..20)),
+            (9..20, b"b", None),
+            (10..20, b"a", None),
+            (15..20, b"a", None),
+            (4..10, b"a", None),
+            (2..6, b"a", None),
+        ] {
+            let mut reader = reader();
+            let joined = join(&mut reader, 1002, reply(offsets.clone(), 100, history));
+            assert_eq!(reader.cursor(), joined.as_ref().map_or(10, |it| it.end));
+            assert_eq!(joined, expected, "{offsets:?}");
+        }
+    }
+
+    #[test]
+    fn an_old_range_lowers_neither_the_end_nor_its_date_and_the_next_poll_proves_the_history() {
+        let mut reader = reader();
+        assert!(join(&mut reader, 500, reply(9..20, 20, b"a")).is_some());
+        assert_eq!((reader.reported_end(), reader.end_as_of()), (100, Some(Millis(1000))));
+        assert!(join(&mut reader, 1200, reply(19..30, 120, b"a")).is_some());
+        assert_eq!((reader.reported_end(), reader.end_as_of()), (120, Some(Millis(1200))));
+        assert_eq!(reader.ask(Millis(1300), 1 << 20).unwrap().from, PollFrom::Offset(29));
     }
 }

@@ -1,4 +1,5 @@
-//! What the sources that read Postgres share: the state of a session, and reads against credits.
+//! What the sources that read Postgres have in common: the state of a session, and a read buffer
+//! that is filled only as far as the feed grants memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

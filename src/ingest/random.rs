@@ -31,7 +31,7 @@ const MAX_POLL: u32 = 1024;
 
 /// The checkpoint.
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
-struct State {
+struct RandomCheckpoint {
     /// Drawn at the first start.
     seed: Option<u64>,
     /// Messages that are acked, over all starts.
@@ -42,7 +42,7 @@ struct State {
 #[derive(Default)]
 pub(crate) struct Random {
     plan: RandomPlan,
-    state: State,
+    state: RandomCheckpoint,
     /// Set while messages are generated: from when the seed is on disk until `max_count`.
     route: Option<BoundRoute>,
     /// The number of the next message.
@@ -57,7 +57,8 @@ pub(crate) struct Random {
 
 impl Random {
     pub fn new(plan: RandomPlan, saved: Option<&Checkpoint>) -> Result<Random, CheckpointError> {
-        let state: State = saved.map(|saved| FORMAT.decode(saved)).transpose()?.unwrap_or_default();
+        let state: RandomCheckpoint =
+            saved.map(|saved| FORMAT.decode(saved)).transpose()?.unwrap_or_default();
         Ok(Random { plan, state, next: state.count, durable: state.count, ..Random::default() })
     }
 }
@@ -68,7 +69,7 @@ pub(super) fn import(bytes: &[u8]) -> Result<Checkpoint, String> {
     let count = Some(count.number()?)
         .filter(|count| i64::try_from(*count).is_ok())
         .ok_or_else(|| count.unexpected("a count below 2^63"))?;
-    Ok(FORMAT.encode(&State { seed: None, count }, count.to_string()))
+    Ok(FORMAT.encode(&RandomCheckpoint { seed: None, count }, count.to_string()))
 }
 
 impl Source for Random {

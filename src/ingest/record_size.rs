@@ -5,12 +5,13 @@
 
 use crate::iggy_wire::Run;
 
-/// The messages in a record, as far as the replies have shown.
+/// The number of messages in upstream's records, as far as the replies have shown it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecordSize {
-    /// In the latest record, or in the one before it if that had more. 0 before the first reply.
+    /// The number of messages in the latest record, or in the one before it if that had more. It is
+    /// 0 before the first reply.
     messages: u64,
-    /// Those of the latest record that are read.
+    /// How many messages of the latest record have been read.
     read: u64,
 }
 

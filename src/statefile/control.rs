@@ -1,7 +1,10 @@
-//! A mirror's control file: where partitions start that have no position yet, and which ones have
-//! stopped. The control thread writes it, and it exists only while there is such a start or stop.
-//! A source with patterns has one start for good, that of the topics which are yet to be created.
-//! After a reset or a rebuild, further starts name former destinations, to recognize a recovery.
+//! A mirror's control file. It holds the start offsets of partitions that have no position yet, and
+//! the stops that need an operator. The control thread writes it, and removes it when it is empty.
+//!
+//! Two other facts are stored as starts with special names. A source with patterns records when it
+//! first listed upstream, because topics created later start at their first message. After a reset
+//! or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
+//! direction is recognized as a recovery.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
@@ -86,8 +89,8 @@ pub(crate) enum StopCause {
     HistoryLost,
 }
 
-type Names = [String; 4];
-type Body = (Vec<(Names, TopicStart)>, Vec<(Names, Option<u32>, Stop)>);
+type TopicPairNames = [String; 4];
+type ControlBody = (Vec<(TopicPairNames, TopicStart)>, Vec<(TopicPairNames, Option<u32>, Stop)>);
 
 /// `<source>.control`.
 pub(crate) fn file_name(source: &str) -> String {
@@ -191,7 +194,7 @@ impl ControlState {
         };
         let starts = self.starts.iter().map(|(topic, start)| (names(topic), start.clone()));
         let stops = self.stops.iter().map(|((topic, p), stop)| (names(topic), *p, stop.clone()));
-        let body: Body = (starts.collect(), stops.collect());
+        let body: ControlBody = (starts.collect(), stops.collect());
         let body = postcard::to_allocvec(&body).expect("serializing into memory does not fail");
         format::seal(VERSION, 0, &body)
     }
@@ -200,9 +203,9 @@ impl ControlState {
     pub fn decode(bytes: &[u8], file: &str) -> Result<ControlState, FormatError> {
         let error = |fault| FormatError { file: file.to_owned(), fault };
         let (_, body) = format::unseal(bytes, VERSION).map_err(error)?;
-        let (starts, stops): Body =
+        let (starts, stops): ControlBody =
             postcard::from_bytes(body).map_err(|why| error(Fault::BadBody(why.to_string())))?;
-        let pair = |[a, b, c, d]: Names| (TopicName::new(&a, &b), TopicName::new(&c, &d));
+        let pair = |[a, b, c, d]: TopicPairNames| (TopicName::new(&a, &b), TopicName::new(&c, &d));
         Ok(ControlState {
             starts: starts.into_iter().map(|(names, start)| (pair(names), start)).collect(),
             stops: stops.into_iter().map(|(names, p, stop)| ((pair(names), p), stop)).collect(),

@@ -28,7 +28,7 @@ use super::snapshots::{self, SlotSnapshots};
 use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, SourceState, StateFile, capture};
 pub use crate::compat::paths::statefile_format::*;
 
-/// Length of a file is a multiple of this: O_DIRECT works in whole blocks.
+/// The length of every file is a multiple of this, because `O_DIRECT` writes whole blocks.
 pub const BLOCK: usize = 4096;
 /// Bytes before the body.
 pub const HEADER_LEN: usize = 64;
@@ -49,7 +49,7 @@ pub const MAGIC: [u8; 8] = *b"\x89TDGATE\n";
 pub struct FormatError {
     /// File as the caller named it.
     pub file: String,
-    /// The defect.
+    /// What is wrong with the file.
     pub fault: Fault,
 }
 
@@ -62,17 +62,18 @@ pub enum Fault {
     /// The file is truncated.
     #[error("truncated: {have} bytes, expected {need}")]
     Cut {
-        /// Length seen.
+        /// The actual length of the file.
         have: u64,
-        /// Length by the header, or of the smallest file when the header itself is cut.
+        /// The length that the header declares, or that of the smallest file if the header itself
+        /// is incomplete.
         need: u64,
     },
     /// The file is longer than its header declares.
     #[error("longer than its header declares: {have} bytes, expected {need}")]
     Longer {
-        /// Length seen.
+        /// The actual length of the file.
         have: u64,
-        /// Length by the header.
+        /// The length that the header declares.
         need: u64,
     },
     /// Not a state file.
@@ -175,7 +176,7 @@ pub(crate) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
     image
 }
 
-/// The header and the body of an image that this program has encoded.
+/// Returns the header and the body of an encoded file, without the zeros that follow them.
 pub(crate) fn without_padding(image: &[u8]) -> &[u8] {
     let header = image.first_chunk::<HEADER_LEN>().expect("an image has a header");
     &image[..HEADER_LEN + u64_at(header, 16) as usize]
@@ -244,7 +245,7 @@ fn header(version: u32, generation: u64, body: &[u8]) -> [u8; HEADER_LEN] {
 }
 
 /// A header that passed its checks.
-pub(super) struct Header {
+pub(super) struct CheckedHeader {
     version: u32,
     body_len: usize,
     generation: u64,
@@ -252,7 +253,7 @@ pub(super) struct Header {
 }
 
 /// The header and the body of an undamaged file of format `known` or older.
-pub(super) fn unseal(bytes: &[u8], known: u32) -> Result<(Header, &[u8]), Fault> {
+pub(super) fn unseal(bytes: &[u8], known: u32) -> Result<(CheckedHeader, &[u8]), Fault> {
     let header = read_header(bytes, known)?;
     let (body, padding) = bytes[HEADER_LEN..].split_at(header.body_len);
     let seen = XxHash3_128::oneshot(body);
@@ -280,7 +281,7 @@ fn decode_unnamed(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
     Ok(read)
 }
 
-fn read_header(bytes: &[u8], known: u32) -> Result<Header, Fault> {
+fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
     if bytes.is_empty() {
         return Err(Fault::Empty);
     }
@@ -327,11 +328,11 @@ fn read_header(bytes: &[u8], known: u32) -> Result<Header, Fault> {
     // The cast is lossless: the file is in memory and longer than its body.
     let body_len = body_len as usize;
     let body_sum = u128::from_le_bytes(field(header, 32));
-    Ok(Header { version, body_len, generation: u64_at(header, 24), body_sum })
+    Ok(CheckedHeader { version, body_len, generation: u64_at(header, 24), body_sum })
 }
 
 /// Validates the body in place. It is copied only if the caller's buffer is misaligned.
-fn read_body(body: &[u8], header: &Header) -> Result<StateFile, Fault> {
+fn read_body(body: &[u8], header: &CheckedHeader) -> Result<StateFile, Fault> {
     let copy: AlignedVec;
     let aligned = if body.as_ptr().addr().is_multiple_of(AlignedVec::<16>::ALIGNMENT) {
         body
@@ -437,8 +438,11 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
     if feed.repeats.len() > MAX_GAPS {
         return bad(format!("{} repeat records", feed.repeats.len()), "at most 256");
     }
-    if let Some(it) = feed.repeats.iter().find(|r| r.first > r.last || r.last == u64::MAX) {
-        return bad(format!("repeat {} to {}", it.first, it.last), "first <= last < 2^64 - 1");
+    if let Some(repeat) = feed.repeats.iter().find(|r| r.first > r.last || r.last == u64::MAX) {
+        return bad(
+            format!("repeat {} to {}", repeat.first, repeat.last),
+            "first <= last < 2^64 - 1",
+        );
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! The columns of the captured tables that have a list of columns, which format 7 saves so that a
-//! start recognizes an excluded column under another name.
+//! The saved columns of those captured tables for which the configuration selects columns. With
+//! them, a restarted capture recognizes an excluded column even if it was renamed. They were added
+//! in format 7.
 
 /// Marks the number of a column that changes still to be read may have, and the catalog has not.
 const FORMER: u16 = 1 << 15;

@@ -19,11 +19,11 @@ pub(crate) enum TopicHold {
 
 /// By upstream topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<Entry>", into = "Vec<Entry>")]
+#[serde(from = "Vec<HeldTopicEntry>", into = "Vec<HeldTopicEntry>")]
 pub(crate) struct HeldTopics(pub BTreeMap<TopicName, TopicHold>);
 
 #[derive(Serialize, Deserialize)]
-struct Entry {
+struct HeldTopicEntry {
     stream: String,
     topic: String,
     hold: TopicHold,
@@ -43,16 +43,16 @@ impl HeldTopics {
     }
 }
 
-impl From<Vec<Entry>> for HeldTopics {
-    fn from(entries: Vec<Entry>) -> HeldTopics {
-        let pair = |it: Entry| (TopicName::new(&it.stream, &it.topic), it.hold);
+impl From<Vec<HeldTopicEntry>> for HeldTopics {
+    fn from(entries: Vec<HeldTopicEntry>) -> HeldTopics {
+        let pair = |it: HeldTopicEntry| (TopicName::new(&it.stream, &it.topic), it.hold);
         HeldTopics(entries.into_iter().map(pair).collect())
     }
 }
 
-impl From<HeldTopics> for Vec<Entry> {
-    fn from(held: HeldTopics) -> Vec<Entry> {
-        let entry = |(name, hold): (TopicName, TopicHold)| Entry {
+impl From<HeldTopics> for Vec<HeldTopicEntry> {
+    fn from(held: HeldTopics) -> Vec<HeldTopicEntry> {
+        let entry = |(name, hold): (TopicName, TopicHold)| HeldTopicEntry {
             stream: name.stream.to_string(),
             topic: name.topic.to_string(),
             hold,

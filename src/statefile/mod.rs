@@ -55,14 +55,17 @@ pub struct FeedState {
     pub downstream: TopicName,
     /// Partition on both sides.
     pub partition: u32,
-    /// Grows when the watermark may move back: lost tail, refill, restart, rebuild.
+    /// Grows whenever the position may move back: after a lost tail, a refill, a new upstream
+    /// history or a rebuild.
     pub epoch: u64,
-    /// Grows with every change of this entry within an epoch; after a change of shard count the
-    /// greatest (epoch, sequence) wins.
+    /// Grows with every change of this entry within an epoch. After the number of shards has
+    /// changed, several files may have an entry for the feed, and the greatest (epoch, sequence)
+    /// wins.
     pub sequence: u64,
     /// Next upstream offset to copy: everything below is acked, a gap, or before the start.
     pub position: u64,
-    /// Piecewise delta, ascending by `from_upstream`, at least one piece.
+    /// The offset map, as the difference between destination and upstream offsets for each range of
+    /// offsets. It has at least one piece, and is sorted by `from_upstream`.
     pub deltas: Vec<DeltaPiece>,
     /// The last message that was copied, or the one before the start of the copy if that is known.
     pub last: Option<LastMessage>,
@@ -70,13 +73,14 @@ pub struct FeedState {
     pub upstream_created_at: u64,
     /// Creation time of the destination topic, microseconds.
     pub downstream_created_at: u64,
-    /// True only in the last save of an orderly stop: nothing was in flight.
+    /// Whether this is the last save of an orderly stop, at which no send was in flight.
     pub clean_stop: bool,
     /// Counters since the feed's first start.
     pub counters: Counters,
     /// Latest gap records, oldest first, at most [`MAX_GAPS`].
     pub gaps: Vec<Gap>,
-    /// Latest repeat records, oldest first, at most [`MAX_GAPS`].
+    /// The latest ranges of messages that the destination may hold twice, oldest first, at most
+    /// [`MAX_GAPS`].
     pub repeats: Vec<Repeat>,
     /// How many partitions the upstream topic had when this source first started it; `None`
     /// in files older than version 3.
@@ -124,11 +128,11 @@ pub struct Counters {
     pub bytes: u64,
     /// Failed operations of any kind.
     pub errors: u64,
-    /// Histories that ended: restarts after a reset, refills, lost tails, rebuilt positions.
+    /// The number of new epochs: new upstream histories, refills, lost tails and rebuilt positions.
     pub resets: u64,
     /// The total number of gap records.
     pub gaps: u64,
-    /// Offsets in those gaps.
+    /// The total number of offsets in all gaps.
     pub gap_messages: u64,
 }
 
@@ -141,7 +145,8 @@ impl FeedState {
         (self.epoch, self.sequence)
     }
 
-    /// Whether an upstream topic with this creation time is the one that was copied to.
+    /// Whether the upstream topic with this creation time is the former destination, which means
+    /// that `from` and `to` were swapped.
     pub(crate) fn is_reversed(&self, upstream_created_at: u64) -> bool {
         upstream_created_at == self.downstream_created_at
             && upstream_created_at != self.upstream_created_at

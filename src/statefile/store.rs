@@ -6,10 +6,10 @@
 //!     │  └─ unlink ◀┤ O_DIRECT  └────────┴─────────┤           └──────▶ Failed
 //!     └─────────────┘ refused                      └─▶ (close, unlink) ─▶ Failed
 //! ```
-//! Each save creates a new file (O_EXCL): a temp file left by a crash is removed, never read or
-//! written. A failed sync ends its save for good; no file is ever synced twice, because
-//! the kernel may forget the lost pages and call the second sync good. Until the rename the old
-//! file is untouched. The driver performs each operation and reports its result.
+//! Each save creates a new temporary file with `O_EXCL`. One that a crash has left is removed, and
+//! never read or written. A failed sync ends the save and is not retried, because the kernel may
+//! have dropped the pages and would then report success. The old file is untouched until the
+//! rename. The driver performs each operation and reports its result.
 
 use std::fmt;
 use std::io;
@@ -32,17 +32,17 @@ pub enum SaveError {
     /// ENOSPC or EDQUOT at any step.
     #[error("disk full at {step} of {path}")]
     DiskFull {
-        /// Step of the save.
+        /// The operation that failed, as [`Op::step`] names it.
         step: &'static str,
-        /// File.
+        /// The path that the operation was applied to.
         path: String,
     },
     /// Any other error. A failed fsync is never retried within its save.
     #[error("{step} of {path} failed: {why}")]
     Io {
-        /// Step of the save.
+        /// The operation that failed, as [`Op::step`] names it.
         step: &'static str,
-        /// File.
+        /// The path that the operation was applied to.
         path: String,
         /// The operating system's error.
         why: String,
@@ -70,17 +70,18 @@ impl fmt::Display for Errno {
 pub enum Op {
     /// Open for writing, `O_CREAT | O_EXCL`, and `O_DIRECT` if `direct`.
     Open {
-        /// Temp file.
+        /// The temporary file.
         path: PathBuf,
         /// Whether to bypass the page cache.
         direct: bool,
-        /// Permissions.
+        /// The permission bits of the new file.
         mode: u32,
     },
     /// Write these bytes of the image at the same offset. The result is the number of bytes
     /// written.
     Write {
-        /// Offsets in image and file; with O_DIRECT it starts at a block.
+        /// The byte range, which is the same in the image and in the file. With `O_DIRECT` it
+        /// starts at a block boundary.
         range: Range<usize>,
     },
     /// `fdatasync` of the open file.
@@ -89,19 +90,19 @@ pub enum Op {
     Close,
     /// `rename`.
     Rename {
-        /// Temp file.
+        /// The temporary file.
         from: PathBuf,
-        /// State file.
+        /// The state file that it replaces.
         to: PathBuf,
     },
     /// `fsync` of the directory.
     SyncDir {
-        /// Directory.
+        /// The directory of the state file.
         path: PathBuf,
     },
     /// Remove the temp file.
     Unlink {
-        /// Temp file.
+        /// The temporary file.
         path: PathBuf,
     },
     /// The new state is durable.
@@ -127,22 +128,23 @@ impl Op {
     }
 }
 
-/// One save under way.
+/// One save of a state file, from opening the temporary file to syncing the directory.
 #[derive(Debug)]
 pub struct Save {
     dir: PathBuf,
     temp: PathBuf,
     file: PathBuf,
+    /// The complete content of the new file.
     image: Vec<u8>,
     direct: bool,
     refused_direct: bool,
     stale_removed: bool,
     interrupts: u32,
-    step: Step,
+    step: SaveStep,
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum SaveStep {
     Open,
     Write {
         done: usize,
@@ -151,17 +153,17 @@ enum Step {
     Close,
     Rename,
     SyncDir,
-    /// Close, then [`Step::Remove`].
-    Abandon(After),
+    /// Close, then [`SaveStep::Remove`].
+    Abandon(AfterRemoval),
     /// Unlink the temp file, then continue as given.
-    Remove(After),
+    Remove(AfterRemoval),
     Done,
     Failed(SaveError),
 }
 
 /// The step after the temp file is removed.
 #[derive(Clone, Debug)]
-enum After {
+enum AfterRemoval {
     Reopen,
     Fail(SaveError),
 }
@@ -181,7 +183,7 @@ impl Save {
             refused_direct: false,
             stale_removed: false,
             interrupts: 0,
-            step: Step::Open,
+            step: SaveStep::Open,
         }
     }
 
@@ -204,15 +206,15 @@ impl Save {
     /// are final and have none.
     pub fn next_op(&self) -> Op {
         match &self.step {
-            Step::Open => Op::Open { path: self.temp.clone(), direct: self.direct, mode: MODE },
-            Step::Write { done } => Op::Write { range: *done..self.image.len() },
-            Step::Sync => Op::Sync,
-            Step::Close | Step::Abandon(_) => Op::Close,
-            Step::Rename => Op::Rename { from: self.temp.clone(), to: self.file.clone() },
-            Step::SyncDir => Op::SyncDir { path: self.dir.clone() },
-            Step::Remove(_) => Op::Unlink { path: self.temp.clone() },
-            Step::Done => Op::Done,
-            Step::Failed(error) => Op::Failed(error.clone()),
+            SaveStep::Open => Op::Open { path: self.temp.clone(), direct: self.direct, mode: MODE },
+            SaveStep::Write { done } => Op::Write { range: *done..self.image.len() },
+            SaveStep::Sync => Op::Sync,
+            SaveStep::Close | SaveStep::Abandon(_) => Op::Close,
+            SaveStep::Rename => Op::Rename { from: self.temp.clone(), to: self.file.clone() },
+            SaveStep::SyncDir => Op::SyncDir { path: self.dir.clone() },
+            SaveStep::Remove(_) => Op::Unlink { path: self.temp.clone() },
+            SaveStep::Done => Op::Done,
+            SaveStep::Failed(error) => Op::Failed(error.clone()),
         }
     }
 
@@ -224,65 +226,68 @@ impl Save {
             other => other,
         };
         self.step = match (self.step.clone(), result) {
-            (Step::Open, result) => self.opened(result),
-            (Step::Write { done }, result) => self.written(done, result),
-            (Step::Sync, Ok(_)) => Step::Close,
-            (Step::Sync, Err(_)) if sabotage::is(Sabotage::FsyncRetried) => Step::Sync,
-            (Step::Sync, Err(e)) => Step::Abandon(After::Fail(self.error(e))),
+            (SaveStep::Open, result) => self.opened(result),
+            (SaveStep::Write { done }, result) => self.written(done, result),
+            (SaveStep::Sync, Ok(_)) => SaveStep::Close,
+            (SaveStep::Sync, Err(_)) if sabotage::is(Sabotage::FsyncRetried) => SaveStep::Sync,
+            (SaveStep::Sync, Err(e)) => SaveStep::Abandon(AfterRemoval::Fail(self.error(e))),
             // Linux closes the file even on EINTR, and the data is already synced.
-            (Step::Close, Ok(_) | Err(Errno(libc::EINTR))) => Step::Rename,
-            (Step::Close | Step::Rename, Err(e)) => Step::Remove(After::Fail(self.error(e))),
-            (Step::Rename, Ok(_)) => Step::SyncDir,
-            (Step::SyncDir, Ok(_)) => Step::Done,
-            (Step::SyncDir, Err(e)) => Step::Failed(self.error(e)),
-            (Step::Abandon(after), _) => Step::Remove(after),
-            (Step::Remove(after), result) => self.removed(after, result),
-            (last @ (Step::Done | Step::Failed(_)), _) => last,
+            (SaveStep::Close, Ok(_) | Err(Errno(libc::EINTR))) => SaveStep::Rename,
+            (SaveStep::Close | SaveStep::Rename, Err(e)) => {
+                SaveStep::Remove(AfterRemoval::Fail(self.error(e)))
+            }
+            (SaveStep::Rename, Ok(_)) => SaveStep::SyncDir,
+            (SaveStep::SyncDir, Ok(_)) => SaveStep::Done,
+            (SaveStep::SyncDir, Err(e)) => SaveStep::Failed(self.error(e)),
+            (SaveStep::Abandon(after), _) => SaveStep::Remove(after),
+            (SaveStep::Remove(after), result) => self.removed(after, result),
+            (last @ (SaveStep::Done | SaveStep::Failed(_)), _) => last,
         };
     }
 
-    fn opened(&mut self, result: Result<usize, Errno>) -> Step {
+    fn opened(&mut self, result: Result<usize, Errno>) -> SaveStep {
         match result {
-            Ok(_) => Step::Write { done: 0 },
+            Ok(_) => SaveStep::Write { done: 0 },
             // Remove a stale file only once. If it reappears, a second daemon is running.
             Err(Errno(libc::EEXIST)) if !self.stale_removed => {
                 self.stale_removed = true;
-                Step::Remove(After::Reopen)
+                SaveStep::Remove(AfterRemoval::Reopen)
             }
-            // The kernel may have created the file before it refused the flag.
-            Err(e) if self.refuses_direct(e) => Step::Remove(After::Reopen),
-            Err(e) => Step::Failed(self.error(e)),
+            // The kernel may have created the file before it refused `O_DIRECT`, so remove it
+            // first.
+            Err(e) if self.refuses_direct(e) => SaveStep::Remove(AfterRemoval::Reopen),
+            Err(e) => SaveStep::Failed(self.error(e)),
         }
     }
 
-    fn written(&mut self, done: usize, result: Result<usize, Errno>) -> Step {
+    fn written(&mut self, done: usize, result: Result<usize, Errno>) -> SaveStep {
         match result {
-            Ok(n) if n >= self.image.len() - done => Step::Sync,
+            Ok(n) if n >= self.image.len() - done => SaveStep::Sync,
             Ok(n) => {
                 let taken = done + n;
                 // A direct write must start at a block boundary, so a partial block is written
                 // again.
                 let next = if self.direct { taken - taken % BLOCK } else { taken };
                 if next > done {
-                    return Step::Write { done: next };
+                    return SaveStep::Write { done: next };
                 }
                 if self.refuses_direct(Errno(libc::EINVAL)) {
-                    return Step::Abandon(After::Reopen);
+                    return SaveStep::Abandon(AfterRemoval::Reopen);
                 }
                 let why = format!("nothing written at {done} of {} bytes", self.image.len());
-                Step::Abandon(After::Fail(self.io_error(why)))
+                SaveStep::Abandon(AfterRemoval::Fail(self.io_error(why)))
             }
-            Err(e) if self.refuses_direct(e) => Step::Abandon(After::Reopen),
-            Err(e) => Step::Abandon(After::Fail(self.error(e))),
+            Err(e) if self.refuses_direct(e) => SaveStep::Abandon(AfterRemoval::Reopen),
+            Err(e) => SaveStep::Abandon(AfterRemoval::Fail(self.error(e))),
         }
     }
 
-    fn removed(&mut self, after: After, result: Result<usize, Errno>) -> Step {
+    fn removed(&mut self, after: AfterRemoval, result: Result<usize, Errno>) -> SaveStep {
         match (after, result) {
             // The save has already failed. The next save removes any leftover file.
-            (After::Fail(error), _) => Step::Failed(error),
-            (After::Reopen, Ok(_) | Err(Errno(libc::ENOENT))) => Step::Open,
-            (After::Reopen, Err(e)) => Step::Failed(self.error(e)),
+            (AfterRemoval::Fail(error), _) => SaveStep::Failed(error),
+            (AfterRemoval::Reopen, Ok(_) | Err(Errno(libc::ENOENT))) => SaveStep::Open,
+            (AfterRemoval::Reopen, Err(e)) => SaveStep::Failed(self.error(e)),
         }
     }
 
@@ -300,8 +305,10 @@ impl Save {
     fn may_repeat(&mut self) -> bool {
         // An interrupted sync may have lost pages, and an interrupted close has taken effect, so
         // neither is retried.
-        let repeatable =
-            !matches!(self.step, Step::Sync | Step::SyncDir | Step::Close | Step::Abandon(_));
+        let repeatable = !matches!(
+            self.step,
+            SaveStep::Sync | SaveStep::SyncDir | SaveStep::Close | SaveStep::Abandon(_)
+        );
         self.interrupts += u32::from(repeatable);
         repeatable && self.interrupts <= MAX_INTERRUPTS
     }
@@ -322,8 +329,8 @@ impl Save {
     /// The path that the current step operates on.
     fn path(&self) -> String {
         let path = match self.step {
-            Step::SyncDir => &self.dir,
-            Step::Rename => &self.file,
+            SaveStep::SyncDir => &self.dir,
+            SaveStep::Rename => &self.file,
             _ => &self.temp,
         };
         path.display().to_string()

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan, TopicPlan};
-use crate::control::discovery::{Destinations, Listed};
-use crate::control::large_slot::LargeSlot;
+use crate::control::discovery::{Destinations, ListingResult};
 use crate::control::mirror_feeds::MirrorFeeds;
+use crate::control::oversize_permit::OversizePermit;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
@@ -68,14 +68,14 @@ struct Source {
     last_ticket: u64,
     /// Upstream, as the listing sees it.
     lister: Rc<QueuedAdmin>,
-    listing: Option<Pin<Box<dyn Future<Output = Listed>>>>,
+    listing: Option<Pin<Box<dyn Future<Output = ListingResult>>>>,
     wake: u64,
     feeds: MirrorFeeds,
 }
 
 impl Source {
     /// Starts or continues the listing, and returns it once it has ended. Its pauses take no time.
-    fn advance_listing(&mut self, now: Now) -> Option<Listed> {
+    fn advance_listing(&mut self, now: Now) -> Option<ListingResult> {
         if let Some(listing) = self.machine.as_mut()?.poll_listing(now) {
             let lister = self.lister.clone();
             self.listing = Some(Box::pin(async move { listing.refresh(&*lister).await }));
@@ -131,7 +131,7 @@ pub struct Control {
     destinations: Destinations,
     /// The shard of each feed.
     homes: Vec<u16>,
-    large: LargeSlot,
+    large: OversizePermit,
     /// Sources whose state cannot be read.
     pub broken: Vec<SourceKey>,
     drained: u16,
@@ -141,7 +141,7 @@ pub struct Control {
 impl Control {
     pub fn start(world: &mut World, plan: &Config, shards: u16) -> Control {
         let found = world.disk.settle();
-        let large = LargeSlot::default();
+        let large = OversizePermit::default();
         let mut control = Control {
             shards,
             placement: Placement::of(plan, shards),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
-use crate::control::offsets::{Copies, Rounds, SyncScope};
+use crate::control::offsets::{Copies, OffsetSyncRounds, SyncScope};
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
@@ -40,7 +40,7 @@ const SEEDS: u64 = 48;
 
 /// What the task shares with its round.
 struct Shared {
-    rounds: Rounds,
+    rounds: OffsetSyncRounds,
     copies: RefCell<Copies>,
     clusters: [QueuedAdmin; 2],
     is_cancelled: Cell<bool>,
@@ -73,7 +73,7 @@ pub struct Task {
 impl Task {
     pub fn new() -> Task {
         let shared = Rc::new(Shared {
-            rounds: Rounds::new(Default::default()),
+            rounds: OffsetSyncRounds::new(Default::default()),
             copies: RefCell::default(),
             clusters: ["east", "west"].map(QueuedAdmin::new),
             is_cancelled: Cell::new(false),

@@ -26,7 +26,8 @@ const SEARCHES: [&str; 9] = [
 ];
 
 /// The files that may read such text, each with the reason why rewording cannot affect it.
-const ALLOWED: [(&str, &str); 4] = [
+const ALLOWED: [(&str, &str); 5] = [
+    ("src/compat/conn_error.rs", "its prefixes are part of a released type that cannot grow"),
     ("src/fuzz/gateway.rs", "it asserts what a message says, as a test does"),
     ("src/statefile/markers.rs", "its phrases are part of the file formats"),
     ("src/status/advice.rs", "it turns templates into text, and decides nothing else"),

@@ -1,8 +1,10 @@
-//! The arithmetic of one feed's lag: its age, its size, and when it ends or is removed. No I/O.
+//! Estimates one feed's lag from its reports: the age and size of its backlog, when it will have
+//! caught up, and when retention will remove uncopied messages.
 //!
-//! A message was appended between the last report whose end lacked it and the first whose end had
-//! it. That dates it by this host's clock. Where those two are far apart, as after a restart, the
-//! append time in the message decides. That is by the server's clock, so it is kept between them.
+//! A message was appended between the last report whose end offset did not include it and the first
+//! report that did. This dates it by this host's clock. If the two reports are far apart, as after
+//! a restart, the append time in the message is used instead. That time comes from the server's
+//! clock, so it is limited to the interval between the reports.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,7 +22,7 @@ const MAX_ARRIVALS: usize = 32;
 
 /// What a feed reports.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
+pub(super) struct FeedSample {
     pub position: u64,
     pub end: u64,
     /// Upstream is connected, so `end` is current.
@@ -54,7 +56,7 @@ pub(super) fn mean(bytes: u64, messages: u64) -> Option<f64> {
 
 /// The result of a poll for the oldest uncopied message.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Oldest {
+pub(super) struct OldestMessage {
     /// The offset that was asked for.
     pub position: u64,
     /// `None` if no message is left, or it is too large to read.
@@ -65,13 +67,13 @@ pub(super) struct Oldest {
 
 /// The messages from the previous arrival up to `end` were appended between two times.
 #[derive(Clone, Copy, Debug)]
-struct Arrival {
+struct ArrivalWindow {
     end: u64,
     after: Option<Millis>,
     by: Millis,
 }
 
-impl Arrival {
+impl ArrivalWindow {
     fn is_precise(&self) -> bool {
         self.after.is_some_and(|after| self.by.since(after) <= PRECISION)
     }
@@ -79,20 +81,20 @@ impl Arrival {
 
 /// The history of one feed's backlog. It is empty while the feed is caught up.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
-    latest: Option<Sample>,
+pub(super) struct BacklogHistory {
+    latest: Option<FeedSample>,
     /// When the end was last current.
     current_at: Option<Millis>,
-    arrivals: VecDeque<Arrival>,
-    window: VecDeque<(Millis, Sample)>,
-    oldest: Option<Oldest>,
+    arrivals: VecDeque<ArrivalWindow>,
+    window: VecDeque<(Millis, FeedSample)>,
+    oldest: Option<OldestMessage>,
 }
 
-impl Backlog {
-    pub fn handle_sample(&mut self, now: Millis, sample: Sample) {
+impl BacklogHistory {
+    pub fn handle_sample(&mut self, now: Millis, sample: FeedSample) {
         if self.latest.is_some_and(|it| sample.position < it.position) {
             // The history of the messages below the old position is not kept.
-            *self = Backlog::default();
+            *self = BacklogHistory::default();
         }
         self.latest = Some(sample);
         while self.arrivals.pop_front_if(|it| it.end <= sample.position).is_some() {}
@@ -108,12 +110,12 @@ impl Backlog {
         }
     }
 
-    fn record(&mut self, now: Millis, sample: Sample) {
+    fn record(&mut self, now: Millis, sample: FeedSample) {
         let (is_full, end) = (self.arrivals.len() == MAX_ARRIVALS, sample.end);
         match self.arrivals.back_mut() {
             Some(last) if end <= last.end => {}
             Some(last) if is_full => (last.end, last.by) = (end, now),
-            _ => self.arrivals.push_back(Arrival { end, after: self.current_at, by: now }),
+            _ => self.arrivals.push_back(ArrivalWindow { end, after: self.current_at, by: now }),
         }
         if !sample.is_current {
             self.window.clear();
@@ -135,7 +137,7 @@ impl Backlog {
         (!is_dated).then_some(position)
     }
 
-    pub fn handle_oldest(&mut self, oldest: Oldest) {
+    pub fn handle_oldest(&mut self, oldest: OldestMessage) {
         self.oldest = Some(oldest).filter(|_| !self.arrivals.is_empty());
     }
 
@@ -175,7 +177,7 @@ impl Backlog {
     }
 
     /// The messages per second that upstream gets, and those that are copied.
-    fn rates(&self, now: Millis, sample: Sample) -> Option<(f64, f64)> {
+    fn rates(&self, now: Millis, sample: FeedSample) -> Option<(f64, f64)> {
         let (at, before) = self.window.front().filter(|it| now.since(it.0) >= MIN_RATE_SPAN)?;
         let rate = |to: u64, from| to.saturating_sub(from) as f64 / now.since(*at).as_secs_f64();
         Some((rate(sample.end, before.end), rate(sample.position, before.position)))
@@ -197,19 +199,19 @@ mod tests {
         UnixMicros(second * 1_000_000)
     }
 
-    fn sample(position: u64, end: u64) -> Sample {
-        Sample { position, end, is_current: true, is_running: true }
+    fn sample(position: u64, end: u64) -> FeedSample {
+        FeedSample { position, end, is_current: true, is_running: true }
     }
 
     /// One sample per second, up to and including `until`.
-    fn run(until: u64, at: impl Fn(u64) -> Sample) -> Backlog {
-        let mut backlog = Backlog::default();
+    fn run(until: u64, at: impl Fn(u64) -> FeedSample) -> BacklogHistory {
+        let mut backlog = BacklogHistory::default();
         (0..=until).for_each(|second| backlog.handle_sample(Millis(second * 1000), at(second)));
         backlog
     }
 
     /// The age, the ETA and the headroom in seconds.
-    fn times(backlog: &Backlog, second: u64, retention: Retention) -> [Option<u64>; 3] {
+    fn times(backlog: &BacklogHistory, second: u64, retention: Retention) -> [Option<u64>; 3] {
         let now = Now { mono: Millis(second * 1000), wall: wall(START + second) };
         let LagFigures { age, catch_up, headroom, .. } = backlog.figures(now, retention);
         [age, catch_up, headroom].map(|it| it.map(|it| it.as_secs()))
@@ -219,8 +221,8 @@ mod tests {
         Retention { expiry: Some(Duration::from_secs(seconds)), ..Retention::default() }
     }
 
-    fn appended(position: u64, second: u64) -> Oldest {
-        Oldest { position, appended_at: Some(wall(second)), is_gone: false }
+    fn appended(position: u64, second: u64) -> OldestMessage {
+        OldestMessage { position, appended_at: Some(wall(second)), is_gone: false }
     }
 
     #[test]
@@ -228,7 +230,7 @@ mod tests {
         let mut backlog = run(900, |_| sample(7, 7));
         assert_eq!(times(&backlog, 900, expiry(60)), [Some(0), Some(0), None]);
         assert!(!backlog.can_measure());
-        backlog.handle_sample(Millis(901_000), Sample { is_current: false, ..sample(7, 7) });
+        backlog.handle_sample(Millis(901_000), FeedSample { is_current: false, ..sample(7, 7) });
         assert_eq!(times(&backlog, 901, expiry(60)), [None; 3]);
     }
 
@@ -248,14 +250,14 @@ mod tests {
         backlog.handle_oldest(appended(5, START - 3600));
         assert_eq!(times(&backlog, 10, expiry(9000)), [Some(3610), None, Some(5390)]);
         assert_eq!(backlog.undated(), None);
-        backlog.handle_oldest(Oldest { is_gone: true, ..appended(5, START) });
+        backlog.handle_oldest(OldestMessage { is_gone: true, ..appended(5, START) });
         assert_eq!(times(&backlog, 10, expiry(9000))[2], Some(0));
         assert_eq!(times(&backlog, 10, Retention::default())[2], None, "a hole");
     }
 
     #[test]
     fn a_wrong_server_clock_cannot_contradict_what_was_seen() {
-        let unseen = Sample { is_current: false, ..sample(5, 5) };
+        let unseen = FeedSample { is_current: false, ..sample(5, 5) };
         let mut backlog = run(100, |second| match second {
             0..=20 => sample(5, 5),
             21..60 => unseen,
@@ -270,7 +272,7 @@ mod tests {
     #[test]
     fn the_eta_follows_the_net_rate_of_a_running_feed() {
         let eta = |copied: u64, is_running| {
-            let at = |s| Sample { is_running, ..sample(copied * s, 1000 + 10 * s) };
+            let at = |s| FeedSample { is_running, ..sample(copied * s, 1000 + 10 * s) };
             times(&run(10, at), 10, Retention::default())[1]
         };
         assert_eq!([30, 10, 5].map(|copied| eta(copied, true)), [Some(40), None, None]);

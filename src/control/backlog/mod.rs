@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use self::estimate::{Backlog, Oldest, Retention, Sample, mean};
+use self::estimate::{BacklogHistory, FeedSample, OldestMessage, Retention, mean};
 use self::unstarted::UnstartedBacklogs;
 use super::provision::Unstarted;
 use crate::batch::{FeedId, TopicName};
@@ -36,7 +36,7 @@ const REPLY_LIMIT: u32 = 8 << 20;
 const NO_SHARD: u16 = u16::MAX;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Probe {
+enum BacklogProbe {
     Topic(TopicName),
     /// `feed` is `None` for a partition that has none yet.
     Oldest {
@@ -48,8 +48,8 @@ enum Probe {
 }
 
 #[derive(Debug, Default)]
-struct Tracked {
-    backlog: Backlog,
+struct TrackedFeed {
+    backlog: BacklogHistory,
     shard: u16,
     /// The number of the report that showed the feed last.
     report: u64,
@@ -60,11 +60,11 @@ struct Tracked {
 /// The backlogs of one source.
 #[derive(Debug, Default)]
 pub(super) struct Backlogs {
-    feeds: HashMap<FeedId, Tracked>,
+    feeds: HashMap<FeedId, TrackedFeed>,
     /// The topics that have had a backlog, each with the time of its next lookup.
     topics: HashMap<TopicName, (Millis, Retention)>,
     /// The due requests of each shard's latest report, with their due times.
-    due: Vec<(Millis, u16, Probe)>,
+    due: Vec<(Millis, u16, BacklogProbe)>,
     reports: u64,
     unstarted: UnstartedBacklogs,
 }
@@ -94,7 +94,7 @@ impl Backlogs {
             }
             let tracked = self.feeds.entry(feed.id).or_default();
             if tracked.epoch != feed.epoch {
-                *tracked = Tracked::default();
+                *tracked = TrackedFeed::default();
             }
             (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
             tracked.backlog.handle_sample(now.mono, sample_of(feed));
@@ -109,12 +109,16 @@ impl Backlogs {
             }
             let read_at = *tracked.read_at.get_or_insert(now.mono + READ_INTERVAL);
             if lookup_at <= now.mono {
-                self.due.push((lookup_at, shard, Probe::Topic(feed.upstream.clone())));
+                self.due.push((lookup_at, shard, BacklogProbe::Topic(feed.upstream.clone())));
             }
             if let Some(position) = tracked.backlog.undated().filter(|_| read_at <= now.mono) {
                 let (feed, topic, partition) =
                     (Some(feed.id), feed.upstream.clone(), feed.partition);
-                self.due.push((read_at, shard, Probe::Oldest { feed, topic, partition, position }));
+                self.due.push((
+                    read_at,
+                    shard,
+                    BacklogProbe::Oldest { feed, topic, partition, position },
+                ));
             }
         }
         self.feeds.retain(|_, it| it.shard != shard || it.report == report);
@@ -124,35 +128,35 @@ impl Backlogs {
         !self.due.is_empty()
     }
 
-    fn poll_probe(&mut self, now: Millis) -> Option<Probe> {
+    fn poll_probe(&mut self, now: Millis) -> Option<BacklogProbe> {
         let probe = (!self.due.is_empty()).then(|| self.due.remove(0).2)?;
         self.due.retain(|(.., other)| *other != probe);
         self.unstarted.handle_probe(now, &probe);
         match &probe {
-            Probe::Topic(name) => {
+            BacklogProbe::Topic(name) => {
                 self.topics.entry(name.clone()).or_default().0 = now + LOOKUP_INTERVAL;
             }
-            Probe::Oldest { feed: None, .. } => {}
-            Probe::Oldest { feed: Some(feed), .. } => {
+            BacklogProbe::Oldest { feed: None, .. } => {}
+            BacklogProbe::Oldest { feed: Some(feed), .. } => {
                 self.feeds.entry(*feed).and_modify(|it| it.read_at = Some(now + READ_INTERVAL));
             }
         }
         Some(probe)
     }
 
-    fn handle_answer(&mut self, probe: Probe, answer: Result<Reply, CallError>) {
+    fn handle_answer(&mut self, probe: BacklogProbe, answer: Result<Reply, CallError>) {
         match (probe, answer) {
-            (Probe::Topic(name), Ok(Reply::Topic(info))) => {
+            (BacklogProbe::Topic(name), Ok(Reply::Topic(info))) => {
                 self.unstarted.handle_lookup(&name, info.as_ref());
                 let retention = info.as_ref().map(Retention::of).unwrap_or_default();
                 self.topics.entry(name).or_default().1 = retention;
             }
-            (Probe::Oldest { feed: None, topic, partition, position }, answer) => {
+            (BacklogProbe::Oldest { feed: None, topic, partition, position }, answer) => {
                 if let Some(oldest) = oldest_of(position, answer) {
                     self.unstarted.handle_oldest(&topic, partition, oldest);
                 }
             }
-            (Probe::Oldest { feed: Some(feed), position, .. }, answer) => {
+            (BacklogProbe::Oldest { feed: Some(feed), position, .. }, answer) => {
                 if let (Some(it), Some(oldest)) =
                     (self.feeds.get_mut(&feed), oldest_of(position, answer))
                 {
@@ -164,12 +168,12 @@ impl Backlogs {
     }
 }
 
-fn sample_of(feed: &FeedSnapshot) -> Sample {
+fn sample_of(feed: &FeedSnapshot) -> FeedSample {
     // Upstream then shows another log than the feed's, or none, so the known end says nothing.
     let is_lost = [reason::HISTORY_CHANGED, reason::WAITING_UPSTREAM, reason::UPSTREAM_BEHIND]
         .iter()
         .any(|it| it.code == feed.condition.reason);
-    Sample {
+    FeedSample {
         position: feed.position,
         end: feed.upstream_end,
         is_current: feed.upstream_node.is_some() && !is_lost,
@@ -178,17 +182,21 @@ fn sample_of(feed: &FeedSnapshot) -> Sample {
 }
 
 /// `None` if the poll is to be repeated.
-fn oldest_of(position: u64, answer: Result<Reply, CallError>) -> Option<Oldest> {
+fn oldest_of(position: u64, answer: Result<Reply, CallError>) -> Option<OldestMessage> {
     match answer {
         Ok(Reply::Polled(polled)) => {
             let first = polled.scan(Verify::FramingOnly).ok()?.first().map(Record::first_offset);
             // A server that is starting shows an empty log.
             let is_loaded = first.is_some() || polled.current_offset >= position.max(1);
             let appended_at = polled.first_appended_at().map(UnixMicros);
-            is_loaded.then_some(Oldest { position, appended_at, is_gone: first != Some(position) })
+            is_loaded.then_some(OldestMessage {
+                position,
+                appended_at,
+                is_gone: first != Some(position),
+            })
         }
         Err(CallError::Failed(Failure::TooLarge { .. })) => {
-            Some(Oldest { position, appended_at: None, is_gone: false })
+            Some(OldestMessage { position, appended_at: None, is_gone: false })
         }
         _ => None,
     }
@@ -202,8 +210,8 @@ pub(super) async fn measure(
 ) -> bool {
     let Some(probe) = backlogs.borrow_mut().poll_probe(now) else { return false };
     let request = match &probe {
-        Probe::Topic(name) => look_up(name),
-        Probe::Oldest { topic, partition, position, .. } => Request::Poll {
+        BacklogProbe::Topic(name) => look_up(name),
+        BacklogProbe::Oldest { topic, partition, position, .. } => Request::Poll {
             stream: topic.stream.clone(),
             topic: topic.topic.clone(),
             partition: *partition,

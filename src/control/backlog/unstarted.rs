@@ -1,12 +1,13 @@
-//! The backlogs of partitions that have no feeds yet, as while the destination is down.
+//! Measures the backlog of partitions that have no feed yet, for example because the destination is
+//! down.
 //!
 //! The provisioner does not look at upstream while it waits for the destination, so these topics
 //! get lookups of their own.
 
 use std::collections::HashMap;
 
-use super::estimate::{Backlog, Oldest, Retention, Sample};
-use super::{LOOKUP_INTERVAL, Probe, READ_INTERVAL};
+use super::estimate::{BacklogHistory, FeedSample, OldestMessage, Retention};
+use super::{BacklogProbe, LOOKUP_INTERVAL, READ_INTERVAL};
 use crate::batch::TopicName;
 use crate::control::provision::Unstarted;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
@@ -15,17 +16,17 @@ use crate::time::{Millis, Now};
 
 #[derive(Debug, Default)]
 pub(super) struct UnstartedBacklogs {
-    topics: HashMap<TopicName, Topic>,
+    topics: HashMap<TopicName, UnstartedTopic>,
 }
 
 #[derive(Debug)]
-struct Topic {
+struct UnstartedTopic {
     created_at: u64,
     lookup_at: Millis,
     /// The latest lookup of its own.
     latest: Option<TopicInfo>,
     /// Each with the time of its next read.
-    partitions: HashMap<u32, (Millis, Backlog)>,
+    partitions: HashMap<u32, (Millis, BacklogHistory)>,
 }
 
 impl UnstartedBacklogs {
@@ -34,20 +35,20 @@ impl UnstartedBacklogs {
         &mut self,
         now: Now,
         topics: impl Iterator<Item = Unstarted<'a>>,
-        mut due: impl FnMut(Millis, Probe),
+        mut due: impl FnMut(Millis, BacklogProbe),
     ) -> UnstartedLag {
         let mut before = std::mem::take(&mut self.topics);
         let (mut lags, mut figures, mut is_partial) = (Vec::new(), Vec::new(), false);
         for Unstarted { name, info, starts, is_current } in topics {
             let known = before.remove(name).filter(|it| it.created_at == info.created_at);
-            let mut topic = known.unwrap_or_else(|| Topic {
+            let mut topic = known.unwrap_or_else(|| UnstartedTopic {
                 created_at: info.created_at,
                 lookup_at: now.mono + LOOKUP_INTERVAL,
                 latest: None,
                 partitions: HashMap::new(),
             });
             if is_current && topic.lookup_at <= now.mono {
-                due(topic.lookup_at, Probe::Topic(name.clone()));
+                due(topic.lookup_at, BacklogProbe::Topic(name.clone()));
             }
             let latest = topic.latest.as_ref().unwrap_or(info);
             is_partial |= latest.created_at != info.created_at
@@ -59,15 +60,15 @@ impl UnstartedBacklogs {
                     continue;
                 };
                 let end = end_of(info, partition).max(end_of(latest, partition));
-                let new = || (now.mono + READ_INTERVAL, Backlog::default());
+                let new = || (now.mono + READ_INTERVAL, BacklogHistory::default());
                 let (read_at, backlog) = topic.partitions.entry(partition).or_insert_with(new);
-                let sample = Sample { position, end, is_current, is_running: false };
+                let sample = FeedSample { position, end, is_current, is_running: false };
                 backlog.handle_sample(now.mono, sample);
                 lags.push(end.saturating_sub(position));
                 figures.push(backlog.figures(now, retention));
                 if backlog.can_measure() && backlog.undated().is_some() && *read_at <= now.mono {
                     let topic = name.clone();
-                    due(*read_at, Probe::Oldest { feed: None, topic, partition, position });
+                    due(*read_at, BacklogProbe::Oldest { feed: None, topic, partition, position });
                 }
             }
             self.topics.insert(name.clone(), topic);
@@ -81,14 +82,14 @@ impl UnstartedBacklogs {
     }
 
     /// A request is being sent.
-    pub fn handle_probe(&mut self, now: Millis, probe: &Probe) {
+    pub fn handle_probe(&mut self, now: Millis, probe: &BacklogProbe) {
         match probe {
-            Probe::Topic(name) => {
+            BacklogProbe::Topic(name) => {
                 if let Some(topic) = self.topics.get_mut(name) {
                     topic.lookup_at = now + LOOKUP_INTERVAL;
                 }
             }
-            Probe::Oldest { topic, partition, .. } => {
+            BacklogProbe::Oldest { topic, partition, .. } => {
                 if let Some((read_at, _)) = self.partition(topic, *partition) {
                     *read_at = now + READ_INTERVAL;
                 }
@@ -102,13 +103,13 @@ impl UnstartedBacklogs {
         }
     }
 
-    pub fn handle_oldest(&mut self, name: &TopicName, partition: u32, oldest: Oldest) {
+    pub fn handle_oldest(&mut self, name: &TopicName, partition: u32, oldest: OldestMessage) {
         if let Some((_, backlog)) = self.partition(name, partition) {
             backlog.handle_oldest(oldest);
         }
     }
 
-    fn partition(&mut self, name: &TopicName, id: u32) -> Option<&mut (Millis, Backlog)> {
+    fn partition(&mut self, name: &TopicName, id: u32) -> Option<&mut (Millis, BacklogHistory)> {
         self.topics.get_mut(name)?.partitions.get_mut(&id)
     }
 }

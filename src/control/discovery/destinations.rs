@@ -1,4 +1,5 @@
-//! The writer of each destination topic in the daemon. A second writer would break a copy.
+//! Records which source writes to each destination topic, so that discovery never adds a second
+//! writer, which would damage the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use crate::statefile::inspect::newest_feeds;
 pub(crate) struct Destinations {
     /// A cluster's number is its place here. Clusters that share an address count as one.
     clusters: Vec<Arc<ClusterPlan>>,
-    writers: BTreeMap<(usize, TopicName), Writer>,
+    writers: BTreeMap<(usize, TopicName), DestinationWriter>,
 }
 
 #[derive(PartialEq, Eq)]
-struct Writer {
+struct DestinationWriter {
     source: SourceKey,
     /// The topic that is copied, unless the messages are routed or dead letters.
     upstream: Option<TopicName>,
@@ -91,14 +92,17 @@ impl Destinations {
 
     /// Makes the topic the writer of its destination, or describes the writer that this has.
     pub(super) fn claim(&mut self, plan: &MirrorPlan, topic: &TopicPlan) -> Result<(), String> {
-        let own = || Writer { source: plan.key.clone(), upstream: Some(topic.upstream.clone()) };
+        let own = || DestinationWriter {
+            source: plan.key.clone(),
+            upstream: Some(topic.upstream.clone()),
+        };
         let (key, name) = ((self.number(&plan.to), topic.downstream.clone()), &topic.downstream);
         match &*self.writers.entry(key).or_insert_with(own) {
             writer if *writer == own() => Ok(()),
-            Writer { source, upstream: Some(other) } => {
+            DestinationWriter { source, upstream: Some(other) } => {
                 Err(format!("source {source} copies {other} to {name} already"))
             }
-            Writer { source, upstream: None } => {
+            DestinationWriter { source, upstream: None } => {
                 Err(format!("source {source} writes other messages to {name}"))
             }
         }
@@ -118,7 +122,8 @@ impl Destinations {
         upstream: Option<&TopicName>,
     ) {
         let key = (self.number(cluster), topic.clone());
-        self.writers.insert(key, Writer { source: source.clone(), upstream: upstream.cloned() });
+        self.writers
+            .insert(key, DestinationWriter { source: source.clone(), upstream: upstream.cloned() });
     }
 
     fn number(&mut self, cluster: &Arc<ClusterPlan>) -> usize {

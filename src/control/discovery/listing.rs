@@ -1,8 +1,9 @@
 //! Lists the upstream topics that a selection matches. The streams are listed side by side.
 //!
-//! A stream that a pattern names literally is listed in every pass. For the others, the list of
-//! streams shows which ones have changed their number of topics. A rename, or a deletion beside a
-//! creation, leaves that number as it was, so a pass also lists a few of the unchanged streams.
+//! A stream that a pattern names literally is listed in every pass. Other streams are listed when
+//! the list of streams shows that their number of topics has changed. A rename, or a deletion
+//! together with a creation, does not change that number, so each pass also lists a few streams
+//! that look unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,29 +19,29 @@ use crate::status::reason::{self, Reason};
 const UNCHANGED_PER_PASS: usize = 16;
 
 /// Why a request of the listing has failed.
-pub(crate) type Problem = (Reason, String);
+pub(crate) type ListingProblem = (Reason, String);
 
 /// What is known of upstream's topics.
 #[derive(Clone)]
-pub(crate) struct Listing {
+pub(crate) struct TopicListing {
     pub(super) selection: Selection,
-    streams: BTreeMap<Arc<str>, Stream>,
+    streams: BTreeMap<Arc<str>, ListedStream>,
     pass: u64,
     /// What upstream has refused to list in the current pass.
-    pub(super) problems: Vec<Problem>,
+    pub(super) problems: Vec<ListingProblem>,
     /// The grant whose lack is the first of `problems`.
     pub(super) missing_grant: Option<String>,
 }
 
 /// A listing after a pass.
-pub(crate) struct Listed {
-    pub(super) listing: Listing,
+pub(crate) struct ListingResult {
+    pub(super) listing: TopicListing,
     /// Why the pass is incomplete and has to be repeated.
-    pub(super) failure: Option<Problem>,
+    pub(super) failure: Option<ListingProblem>,
 }
 
 #[derive(Clone, Default)]
-struct Stream {
+struct ListedStream {
     created_at: u64,
     /// The number of all its topics. `None` if it has to be listed.
     count: Option<usize>,
@@ -50,9 +51,9 @@ struct Stream {
     listed_in: u64,
 }
 
-impl Listing {
-    pub fn new(selection: Selection) -> Listing {
-        Listing {
+impl TopicListing {
+    pub fn new(selection: Selection) -> TopicListing {
+        TopicListing {
             selection,
             streams: BTreeMap::new(),
             pass: 0,
@@ -62,15 +63,15 @@ impl Listing {
     }
 
     /// Makes one pass. What an incomplete one has learned is kept.
-    pub async fn refresh(mut self, upstream: &impl ClusterAdmin) -> Listed {
+    pub async fn refresh(mut self, upstream: &impl ClusterAdmin) -> ListingResult {
         self.pass += 1;
         self.problems.clear();
         self.missing_grant = None;
         let failure = self.list(upstream).await.err();
-        Listed { listing: self, failure }
+        ListingResult { listing: self, failure }
     }
 
-    async fn list(&mut self, upstream: &impl ClusterAdmin) -> Result<(), Problem> {
+    async fn list(&mut self, upstream: &impl ClusterAdmin) -> Result<(), ListingProblem> {
         let unexpected = || AdminError::unexpected_reply(upstream.key());
         let mut due: Vec<Arc<str>> =
             named_streams(&self.selection).into_iter().map(Arc::from).collect();
@@ -155,7 +156,7 @@ impl Listing {
         &mut self,
         stream: Option<&Arc<str>>,
         error: &AdminError,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ListingProblem> {
         let (what, right) = match stream {
             Some(stream) => (format!("the topics of upstream stream {stream}"), Right::ListTopics),
             None => ("upstream's streams".to_owned(), Right::ListStreams),

@@ -1,4 +1,4 @@
-//! Decides which topics the patterns of a mirror add. It is pure: the results of a [`Listing`]
+//! Decides which topics the patterns of a mirror add. It is pure: the results of a [`TopicListing`]
 //! go in, and changes come out.
 //!
 //! ```text
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 pub(crate) use self::destinations::Destinations;
 use self::destinations::is_same_cluster;
-use self::listing::Problem;
-pub(crate) use self::listing::{Listed, Listing};
+use self::listing::ListingProblem;
+pub(crate) use self::listing::{ListingResult, TopicListing};
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
 use crate::config::selection::Selection;
@@ -38,7 +38,7 @@ const MAX_FINDINGS: usize = 100;
 
 pub(crate) struct Discovery {
     plan: Arc<MirrorPlan>,
-    listing: Listing,
+    listing: TopicListing,
     /// The upstream names of the topics that the plan lists.
     listed: BTreeSet<TopicName>,
     topics: BTreeMap<TopicName, Discovered>,
@@ -76,7 +76,7 @@ pub(crate) struct Refusal {
 
 /// The result of one pass.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Changes {
+pub(crate) struct DiscoveryChanges {
     pub added: Vec<TopicPlan>,
     /// The topics that count as deleted from now on, or with `false` no longer.
     pub deleted: Vec<(TopicPlan, bool)>,
@@ -109,7 +109,7 @@ impl Discovery {
         let detail = "upstream's topics have not been listed yet".to_owned();
         let condition = condition(reason::DISCOVERING, detail, now);
         Some(Discovery {
-            listing: Listing::new(selection.clone()),
+            listing: TopicListing::new(selection.clone()),
             listed: plan.topics.iter().map(|topic| topic.upstream.clone()).collect(),
             topics: BTreeMap::new(),
             refused: Vec::new(),
@@ -151,7 +151,7 @@ impl Discovery {
     }
 
     /// The listing to refresh, if a pass is due. [`Discovery::handle_listed`] must follow.
-    pub fn poll_listing(&mut self, now: Now) -> Option<Listing> {
+    pub fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
         if now.mono < self.due() {
             return None;
         }
@@ -162,7 +162,7 @@ impl Discovery {
         Some(self.listing.clone())
     }
 
-    pub fn handle_listed(&mut self, now: Now, Listed { listing, failure }: Listed) {
+    pub fn handle_listed(&mut self, now: Now, ListingResult { listing, failure }: ListingResult) {
         self.listing = listing;
         self.is_listing = false;
         self.has_changes = failure.is_none();
@@ -177,11 +177,15 @@ impl Discovery {
     }
 
     /// The changes of a pass, once after its end.
-    pub fn poll_changes(&mut self, now: Now, destinations: &mut Destinations) -> Option<Changes> {
+    pub fn poll_changes(
+        &mut self,
+        now: Now,
+        destinations: &mut Destinations,
+    ) -> Option<DiscoveryChanges> {
         let began_at = self.began_at.take_if(|_| std::mem::take(&mut self.has_changes))?;
         let shown: BTreeSet<TopicName> = self.listing.topics().cloned().collect();
         let is_complete = self.listing.problems.is_empty();
-        let mut changes = Changes::default();
+        let mut changes = DiscoveryChanges::default();
         if is_complete {
             self.listed_at = Some(began_at);
         }
@@ -222,7 +226,7 @@ impl Discovery {
     }
 
     /// What the latest pass could not list.
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[ListingProblem] {
         &self.listing.problems
     }
 
@@ -295,7 +299,7 @@ impl Discovery {
     fn update_findings(&mut self, now: Now) {
         let (over, refused): (Vec<&Refusal>, Vec<&Refusal>) =
             self.refused.iter().partition(|it| it.reason == reason::TOO_MANY_TOPICS);
-        let mut found: Vec<(Option<TopicName>, Problem)> = Vec::new();
+        let mut found: Vec<(Option<TopicName>, ListingProblem)> = Vec::new();
         found.extend(self.listing.problems.iter().take(MAX_FINDINGS).map(|it| (None, it.clone())));
         found.extend(over.first().map(|Refusal { upstream, reason, why }| {
             (None, (*reason, format!("{why}; not copied: {}, such as {upstream}", over.len())))
@@ -308,7 +312,7 @@ impl Discovery {
             let detail = format!("no upstream topic is selected by {}", patterns.join(", "));
             found.push((None, (reason::NO_TOPICS, detail)));
         }
-        let finding = |(topic, (reason, detail)): (Option<TopicName>, Problem)| {
+        let finding = |(topic, (reason, detail)): (Option<TopicName>, ListingProblem)| {
             let mut condition = condition(reason, detail, now);
             let is_same =
                 |it: &&SourceFinding| it.topic == topic && it.condition.reason == reason.code;

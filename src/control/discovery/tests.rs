@@ -47,7 +47,7 @@ impl Upstream {
         Upstream { topics: names.iter().map(|it| (name(it), 1)).collect(), ..Upstream::default() }
     }
 
-    fn refresh(&mut self, listing: Listing) -> Listed {
+    fn refresh(&mut self, listing: TopicListing) -> ListingResult {
         let admin = QueuedAdmin::new("a");
         run_by_round_trips(&[&admin], listing.refresh(&admin), |calls| {
             self.round_trips += 1;
@@ -119,7 +119,7 @@ impl Rig {
     }
 
     /// One pass, 40 s after the last.
-    fn pass(&mut self, upstream: &mut Upstream) -> Changes {
+    fn pass(&mut self, upstream: &mut Upstream) -> DiscoveryChanges {
         self.seconds += 40;
         let now = at(self.seconds);
         let listing = self.discovery.poll_listing(now).unwrap();

@@ -1,9 +1,10 @@
-//! Finds the units whose failures may lie with this member: its network, secrets, files or disk.
+//! Finds the units that may be failing because of this member, for example because of its network,
+//! secrets or disk, so that another member can take them over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::SourceKey;
-use crate::coordination::{Evidence, Member, Unit};
+use crate::coordination::{EligibilityEvidence, Member, Unit};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status};
@@ -34,7 +35,7 @@ pub(super) fn gather(
     member: &Member,
     shards: &[ShardStatus],
     findings: &[SourceFinding],
-) -> BTreeMap<SourceKey, Evidence> {
+) -> BTreeMap<SourceKey, EligibilityEvidence> {
     let units = || {
         let feeds = shards.iter().flat_map(|status| &status.shard.feeds).map(|feed| {
             let topic = (feed.upstream.clone(), feed.downstream.clone());
@@ -43,7 +44,7 @@ pub(super) fn gather(
         let routed = shards.iter().flat_map(|status| &status.routed);
         feeds.chain(routed.map(|feed| (Unit::of_source(&feed.source), &feed.condition)))
     };
-    let mut all: BTreeMap<SourceKey, Evidence> = BTreeMap::new();
+    let mut all: BTreeMap<SourceKey, EligibilityEvidence> = BTreeMap::new();
     for (unit, condition) in units() {
         if is_local_fault(condition) {
             all.entry(unit.source.clone()).or_default().failing.push(unit);

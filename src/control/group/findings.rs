@@ -1,4 +1,4 @@
-//! What status says about a shared source beside its feeds.
+//! The status of a shared source as a whole, such as the reason why it does not run on this member.
 
 use crate::coordination::Obstacle;
 use crate::status::group::GroupStatus;

@@ -1,4 +1,5 @@
-//! `<state_dir>/<source>.shared`: the source's state is in etcd, and its files are only a cache.
+//! The marker file `<state_dir>/<source>.shared`. It says that the source's state is kept in etcd,
+//! and that the local state files are only a cache.
 
 use std::fs::{self, File};
 use std::io;

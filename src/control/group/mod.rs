@@ -5,8 +5,8 @@
 //! etcd worker ── replies ──▶ Member ── outputs ──▶ sources start and stop, shards are fenced
 //! shards ── checkpoints, removed feeds ──▲
 //! ```
-//! This task also requests the renewals. A control thread that hangs therefore loses the lease, and
-//! other members take over.
+//! This task also renews the member's lease. If the control thread hangs, the lease therefore
+//! expires, and other members take over.
 
 mod evidence;
 mod findings;
@@ -31,13 +31,13 @@ pub(super) use self::shared_source::SharedPlan;
 use self::shared_source::SharedSource;
 use super::Control;
 use super::reload::SharedWorkers;
-use super::sources::{Failure, finding};
+use super::sources::{StartFailure, finding};
 use super::stopping::{POLL_INTERVAL, Stopping};
 use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan};
 use crate::coordination::store::{Reply, Revision};
 use crate::coordination::{
-    Evidence, Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
+    EligibilityEvidence, Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
 };
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::wake::listen;
@@ -57,7 +57,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) type PublishGroup = Box<dyn FnMut(Arc<GroupStatus>)>;
 
-pub(super) struct Group {
+pub(super) struct GroupTask {
     name: String,
     etcd: Etcd,
     member: RefCell<Member>,
@@ -71,7 +71,7 @@ pub(super) struct Group {
     saves: RefCell<BTreeMap<SaveId, (u16, SharedSave)>>,
     last_save: Cell<SaveId>,
     send_until: Cell<Instant>,
-    status: RefCell<Published>,
+    status: RefCell<GroupPublisher>,
     reports: RefCell<Reports>,
     /// The age of lags that the next report asks the other members for.
     requested_lag_age: Cell<Option<Duration>>,
@@ -81,7 +81,7 @@ pub(super) struct Group {
     wake: Notify,
 }
 
-struct Published {
+struct GroupPublisher {
     publish: PublishGroup,
     status: Arc<GroupStatus>,
     /// The version of the view that `status` shows.
@@ -102,13 +102,13 @@ fn host_name() -> String {
     name.map_or_else(|_| "localhost".into(), |name| name.trim().to_owned())
 }
 
-impl Group {
+impl GroupTask {
     /// Also returns the mailbox for [`spawn`].
     pub fn new(
         config: &Config,
         plan: &Arc<CoordinationPlan>,
         (publish, make_report): (PublishGroup, MakeReport),
-    ) -> io::Result<(Group, (Inbox<Reply>, UnixStream))> {
+    ) -> io::Result<(GroupTask, (Inbox<Reply>, UnixStream))> {
         let (sender, inbox, signal) = mailbox(REPLIES)?;
         let profile = Profile {
             name: plan.member.clone().unwrap_or_else(host_name),
@@ -118,7 +118,7 @@ impl Group {
             sends_reports: true,
         };
         let (status, version, reports, findings) = Default::default();
-        let group = Group {
+        let group = GroupTask {
             name: plan.group.clone(),
             etcd: Etcd::start(plan, sender)?,
             member: RefCell::new(Member::new(profile, plan.lease)),
@@ -129,7 +129,7 @@ impl Group {
             saves: RefCell::default(),
             last_save: Cell::new(0),
             send_until: Cell::new(Instant::now()),
-            status: RefCell::new(Published { publish, status, version, reports, findings }),
+            status: RefCell::new(GroupPublisher { publish, status, version, reports, findings }),
             reports: RefCell::default(),
             requested_lag_age: Cell::default(),
             make_report,
@@ -161,7 +161,7 @@ impl Group {
         control: &Control,
         (key, plan): (&SourceKey, SharedPlan),
         files: &StateFiles,
-        digest: Result<String, Failure>,
+        digest: Result<String, StartFailure>,
     ) {
         let (mut source, home) = (SharedSource::new(key.clone(), plan, files), self.home());
         let offer = digest.and_then(|digest| {
@@ -171,7 +171,7 @@ impl Group {
         match offer {
             Ok(offer) => self.update(|member| {
                 member.offer(offer);
-                let (now, untested) = (control.clock.now().mono, Evidence::default());
+                let (now, untested) = (control.clock.now().mono, EligibilityEvidence::default());
                 member.handle_evidence(now, &self.view.borrow(), key, untested);
             }),
             Err(failure) => source.failure = Some(failure),
@@ -180,7 +180,7 @@ impl Group {
     }
 
     /// Shows the latest cause for which a source is not offered.
-    pub fn fail_again(&self, source: &str, failure: Failure) {
+    pub fn fail_again(&self, source: &str, failure: StartFailure) {
         self.with_source(source, |source| source.failure = Some(failure));
     }
 
@@ -331,7 +331,7 @@ impl Group {
                 source.handle_standby();
             }
             let is_idle = [reason::STANDBY, reason::JOINING].contains(&found.0);
-            let unfit = is_idle.then(|| source.unfitness(control, &member)).flatten();
+            let unfit = is_idle.then(|| source.ineligibility(control, &member)).flatten();
             let mut new = finding(control, key, unfit.unwrap_or(found));
             if let Some(old) =
                 old.remove(key).filter(|it| it.condition.reason == new.condition.reason)

@@ -1,5 +1,5 @@
-//! Matches the partitions of a shared mirror that this member owns with those that its provisioner
-//! has found. A partition gets its feed once it is both.
+//! Decides when a partition of a shared mirror gets its feed: once this member owns it in etcd, and
+//! the provisioner has also found it on both clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,51 +7,54 @@ use crate::config::TopicPlan;
 use crate::control::provision::NewFeed;
 use crate::coordination::{Record, Unit};
 
-pub(in crate::control) type Partition = (TopicPlan, u32);
+pub(in crate::control) type PartitionKey = (TopicPlan, u32);
 
 #[derive(Default)]
-pub(in crate::control) struct Partitions {
-    found: BTreeMap<Partition, NewFeed>,
+pub(in crate::control) struct OwnedPartitions {
+    found: BTreeMap<PartitionKey, NewFeed>,
     /// The owned partitions without a feed.
-    waiting: BTreeMap<Partition, Box<Record>>,
-    /// The partitions that were found or claimed since the last [`Partitions::take_changed`].
-    changed: BTreeSet<Partition>,
+    waiting: BTreeMap<PartitionKey, Box<Record>>,
+    /// The partitions that were found or claimed since the last [`OwnedPartitions::take_changed`].
+    changed: BTreeSet<PartitionKey>,
 }
 
 /// What a change of a partition that this member owns leads to.
-pub(in crate::control) enum Change {
+pub(in crate::control) enum PartitionChange {
     Start(TopicPlan, Box<NewFeed>, Box<Record>),
     /// Another member has found it first.
-    LookUp(Partition),
+    LookUp(PartitionKey),
 }
 
-pub(in crate::control) fn partition_of(unit: &Unit) -> Option<Partition> {
+pub(in crate::control) fn partition_of(unit: &Unit) -> Option<PartitionKey> {
     let (upstream, downstream) = unit.topic.clone()?;
     Some((TopicPlan { upstream, downstream }, unit.partition?))
 }
 
-impl Partitions {
+impl OwnedPartitions {
     pub fn handle_found(&mut self, topic: TopicPlan, feed: NewFeed) {
         let partition = (topic, feed.partition);
         self.changed.insert(partition.clone());
         self.found.insert(partition, NewFeed { saved: None, ..feed });
     }
 
-    pub fn handle_claimed(&mut self, partition: Partition, record: Box<Record>) {
+    pub fn handle_claimed(&mut self, partition: PartitionKey, record: Box<Record>) {
         self.changed.insert(partition.clone());
         self.waiting.insert(partition, record);
     }
 
     /// Returns the index of the partition's topic, unless the partition has had no feed.
-    pub fn release(&mut self, partition: &Partition) -> Option<usize> {
+    pub fn release(&mut self, partition: &PartitionKey) -> Option<usize> {
         let has_waited = self.waiting.remove(partition).is_some();
         self.found.get(partition).filter(|_| !has_waited).map(|feed| feed.topic)
     }
 
-    pub fn take_changed(&mut self) -> Vec<Change> {
-        let change = |partition: Partition| {
+    pub fn take_changed(&mut self) -> Vec<PartitionChange> {
+        let change = |partition: PartitionKey| {
             let Some(found) = self.found.get(&partition) else {
-                return self.waiting.contains_key(&partition).then_some(Change::LookUp(partition));
+                return self
+                    .waiting
+                    .contains_key(&partition)
+                    .then_some(PartitionChange::LookUp(partition));
             };
             let record = self.waiting.remove(&partition)?;
             let saved = record.entry().cloned();
@@ -63,7 +66,7 @@ impl Partitions {
             let downstream_created_at =
                 saved.as_ref().map_or(found.downstream_created_at, |it| it.downstream_created_at);
             let feed = NewFeed { saved, first_count, downstream_created_at, ..found.clone() };
-            Some(Change::Start(partition.0, Box::new(feed), record))
+            Some(PartitionChange::Start(partition.0, Box::new(feed), record))
         };
         std::mem::take(&mut self.changed).into_iter().filter_map(change).collect()
     }

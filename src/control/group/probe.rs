@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::SharedPlan;
 use crate::config::{ClusterPlan, PostgresPlan};
 use crate::control::Control;
-use crate::control::sources::Failure;
+use crate::control::sources::StartFailure;
 use crate::iggy_wire::Request;
 use crate::ingest::postgres::errors::disconnected;
 use crate::ingest::source::SourceError;
@@ -21,19 +21,19 @@ use crate::time::Millis;
 /// While no unit waits for the result, the pause after a failure doubles up to this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-pub(super) struct Probe {
+pub(super) struct LoginProbe {
     /// Each with the reason for when it does not answer.
     clusters: Vec<(Arc<ClusterPlan>, Reason)>,
     database: Option<Arc<PostgresPlan>>,
     /// When the probe in flight began.
     began_at: Cell<Option<Millis>>,
     /// When the latest one ended, and its result.
-    result: RefCell<Option<(Millis, Result<(), Failure>)>>,
+    result: RefCell<Option<(Millis, Result<(), StartFailure>)>>,
     failures: Cell<u32>,
 }
 
-impl Probe {
-    pub fn new(plan: &SharedPlan) -> Rc<Probe> {
+impl LoginProbe {
+    pub fn new(plan: &SharedPlan) -> Rc<LoginProbe> {
         let (from, to, database) = match plan {
             SharedPlan::Mirror(plan, ..) => (Some(&plan.from), &plan.to, None),
             SharedPlan::Routed { plan, .. } => {
@@ -43,7 +43,7 @@ impl Probe {
         let from = from.map(|it| (it.clone(), reason::UPSTREAM_UNREACHABLE));
         let clusters = from.into_iter().chain([(to.clone(), reason::DESTINATION_UNREACHABLE)]);
         let (began_at, result, failures) = Default::default();
-        Rc::new(Probe { clusters: clusters.collect(), database, began_at, result, failures })
+        Rc::new(LoginProbe { clusters: clusters.collect(), database, began_at, result, failures })
     }
 
     /// A probe that takes longer than `patience` counts as failed until it ends.
@@ -52,7 +52,7 @@ impl Probe {
         if is_slow { Some(false) } else { self.result.borrow().as_ref().map(|it| it.1.is_ok()) }
     }
 
-    pub fn failure(&self) -> Option<Failure> {
+    pub fn failure(&self) -> Option<StartFailure> {
         self.result.borrow().as_ref()?.1.clone().err()
     }
 
@@ -73,7 +73,7 @@ impl Probe {
             })
     }
 
-    pub fn begin(self: &Rc<Probe>, control: &Rc<Control>) {
+    pub fn begin(self: &Rc<LoginProbe>, control: &Rc<Control>) {
         self.began_at.set(Some(control.clock.now().mono));
         let (probe, control) = (self.clone(), control.clone());
         monoio::spawn(async move {
@@ -89,7 +89,7 @@ impl Probe {
         });
     }
 
-    async fn log_in(&self, control: &Control) -> Result<(), Failure> {
+    async fn log_in(&self, control: &Control) -> Result<(), StartFailure> {
         for (cluster, silent) in &self.clusters {
             let mut link = Link::new(cluster.clone(), control.resolver.clone());
             let answer = link.request(&Request::Ping).await;

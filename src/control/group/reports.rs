@@ -1,4 +1,5 @@
-//! The reports of the other members, and this member's own.
+//! Exchanges status reports through etcd: writes this member's report, and reads those of the
+//! others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

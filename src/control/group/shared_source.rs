@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::marker;
-use super::probe::Probe;
+use super::probe::LoginProbe;
 use crate::batch::{Direction, SourceKey};
 use crate::config::direction::{self, Reversal};
 use crate::config::{MirrorOptions, MirrorPlan, Partitions, RoutedPlan, SourcePlan};
 use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
-use crate::control::sources::{self, Failure, RoutedStart};
-use crate::control::{Control, RoutedSource, held_topics, provisioning};
-use crate::coordination::{Hold, LocalState, Member, Offer, Record, Topics, View, record};
+use crate::control::sources::{self, RoutedStart, StartFailure};
+use crate::control::{Control, RoutedSource, held_topics, provision};
+use crate::coordination::{Hold, LocalState, Member, Offer, Record, TopicFilter, View, record};
 use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::set_aside;
@@ -45,8 +45,8 @@ pub(super) struct SharedSource {
     /// The record of a routed source that this member owns and has yet to start.
     pub claimed: Option<Box<Record>>,
     /// Why it does not run although it should.
-    pub failure: Option<Failure>,
-    pub probe: Rc<Probe>,
+    pub failure: Option<StartFailure>,
+    pub probe: Rc<LoginProbe>,
     /// A unit or a lookup fails for a cause that may lie with this member.
     pub has_fault: bool,
 }
@@ -56,7 +56,8 @@ impl SharedSource {
         let files = files.of(&key);
         let generation = files.usable().map(|file| file.generation).max().unwrap_or(0);
         let own_files = Some(files.iter().map(|file| file.file.clone()).collect());
-        let ((hold, claimed, failure, has_fault), probe) = (Default::default(), Probe::new(&plan));
+        let ((hold, claimed, failure, has_fault), probe) =
+            (Default::default(), LoginProbe::new(&plan));
         SharedSource { key, plan, generation, own_files, hold, claimed, failure, probe, has_fault }
     }
 
@@ -72,7 +73,7 @@ impl SharedSource {
     }
 
     /// Why this member takes no unit although it could have some, unless the mirror says so.
-    pub fn unfitness(&self, control: &Control, member: &Member) -> Option<Failure> {
+    pub fn ineligibility(&self, control: &Control, member: &Member) -> Option<StartFailure> {
         if self.hold != Hold::None || self.has_fault {
             return None;
         }
@@ -149,7 +150,7 @@ impl SharedSource {
         control: &Rc<Control>,
         view: &View,
         is_superseded: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StartFailure> {
         self.mark(control, is_superseded).map_err(|error| {
             (reason::START_FAILED, format!("state_dir cannot be marked as a cache: {error}"))
         })?;
@@ -177,12 +178,12 @@ impl SharedSource {
         refuse_routed_entries(&files).map_err(unreadable)?;
         let feeds = all.file.map(|file| file.state.feeds).unwrap_or_default();
         let saved = SavedSource { feeds, generation: self.generation, ..SavedSource::default() };
-        let source = provisioning::Source::new(plan.clone(), options.clone(), *place);
+        let source = provision::task::MirrorTask::new(plan.clone(), options.clone(), *place);
         let source = Rc::new(source.shared(self.generation));
         let held = view.header(&self.key).map(|header| header.topics.clone());
         source.hold_topics(control, held.unwrap_or_default());
         control.mirrors.borrow_mut().push(source.clone());
-        monoio::spawn(provisioning::run(control.clone(), source, saved, all.control));
+        monoio::spawn(provision::task::run(control.clone(), source, saved, all.control));
         Ok(())
     }
 
@@ -224,7 +225,7 @@ impl SharedSource {
         control: &Control,
         workers: &mut Workers,
         lease: Duration,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StartFailure> {
         let (Some(record), SharedPlan::Routed { plan, shard, accept_gap }) =
             (self.claimed.take(), &mut self.plan)
         else {
@@ -247,7 +248,7 @@ impl SharedSource {
     }
 }
 
-fn topics(plan: &MirrorPlan, options: Arc<MirrorOptions>) -> Topics {
+fn topics(plan: &MirrorPlan, options: Arc<MirrorOptions>) -> TopicFilter {
     let listed = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
     let listed: std::collections::BTreeMap<_, _> = listed.collect();
     Box::new(move |(upstream, downstream)| match listed.get(upstream) {

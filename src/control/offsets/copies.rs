@@ -1,4 +1,5 @@
-//! What a mirror has copied of each partition, and the translation of a consumer's offset.
+//! Records how far a mirror has copied each partition, and translates a consumer's upstream offset
+//! to the destination.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,11 @@ use crate::status::Status;
 
 /// The copied partitions of one mirror.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(BTreeMap<TopicPlan, BTreeMap<u32, Option<Copied>>>);
+pub(crate) struct Copies(BTreeMap<TopicPlan, BTreeMap<u32, Option<CopiedPartition>>>);
 
 /// One partition at one moment. Everything below `position` is acked.
 #[derive(Clone, Debug)]
-pub(super) struct Copied {
+pub(super) struct CopiedPartition {
     pub epoch: u64,
     pub position: u64,
     pub map: OffsetMap,
@@ -33,7 +34,7 @@ pub(super) enum Translated {
     Unmapped(u64),
 }
 
-impl Copied {
+impl CopiedPartition {
     /// The offsets from `next` up to the position, without the gaps and holes, which have their own
     /// report.
     pub fn offsets_from(&self, next: u64) -> u64 {
@@ -67,7 +68,7 @@ impl Copies {
             let (upstream, downstream) = (entry.upstream.clone(), entry.downstream.clone());
             let created_at = (entry.upstream_created_at, entry.downstream_created_at);
             let (epoch, position, map) = (entry.epoch, entry.position, entry.map());
-            let copied = Copied { epoch, position, map, created_at };
+            let copied = CopiedPartition { epoch, position, map, created_at };
             copies.set(TopicPlan { upstream, downstream }, entry.partition, Some(copied));
         }
         copies
@@ -79,14 +80,19 @@ impl Copies {
     /// the next send, so a restart finds each acked message at the same offset.
     pub fn handle_feed(&mut self, feed: &FeedSnapshot, map: Option<FeedMap>) {
         let (epoch, position) = (feed.epoch, feed.position);
-        let copied = map
-            .filter(|_| feed.condition.status == Status::Running)
-            .map(|FeedMap { map, created_at, .. }| Copied { epoch, position, map, created_at });
+        let copied = map.filter(|_| feed.condition.status == Status::Running).map(
+            |FeedMap { map, created_at, .. }| CopiedPartition { epoch, position, map, created_at },
+        );
         let (upstream, downstream) = (feed.upstream.clone(), feed.downstream.clone());
         self.set(TopicPlan { upstream, downstream }, feed.partition, copied);
     }
 
-    pub(super) fn set(&mut self, topic: TopicPlan, partition: u32, copied: Option<Copied>) {
+    pub(super) fn set(
+        &mut self,
+        topic: TopicPlan,
+        partition: u32,
+        copied: Option<CopiedPartition>,
+    ) {
         self.0.entry(topic).or_default().insert(partition, copied);
     }
 
@@ -113,7 +119,7 @@ impl Copies {
     }
 
     /// A partition whose map cannot be relied on now has `None`.
-    pub(super) fn partitions(&self, topic: &TopicPlan) -> Vec<(u32, Option<Copied>)> {
+    pub(super) fn partitions(&self, topic: &TopicPlan) -> Vec<(u32, Option<CopiedPartition>)> {
         let partitions = self.0.get(topic).into_iter().flatten();
         partitions.map(|(id, copied)| (*id, copied.clone())).collect()
     }

@@ -1,4 +1,4 @@
-//! Moves one consumer group, or one standalone consumer, at the destination.
+//! Advances the offsets of one consumer group, or of one standalone consumer, at the destination.
 //!
 //! ```text
 //! create ─▶ compare all ─▶ join ─▶ identify ─▶ read all ─▶ count members ─▶ store all ─▶ leave
@@ -9,8 +9,8 @@
 //! therefore read again as a member, when no consumer can change it. External and standalone
 //! offsets need no membership.
 
-use super::pass::{Interruption, Membership, Pass};
-use super::report::{GroupReport, Move, Outcome, describe};
+use super::pass::{JoinedGroup, OffsetSyncPass, PassInterruption};
+use super::report::{GroupReport, Move, OffsetSyncOutcome, describe};
 use crate::admin_client::{AdminError, BUSY_PAUSES, ClusterAdmin, MAX_IN_FLIGHT, side_by_side};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
@@ -30,7 +30,7 @@ const NOT_THE_OWNER: [u32; 2] = [5009, 20];
 
 /// The offset that a consumer should have in one partition of the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct WantedOffset {
     pub partition: u32,
     pub epoch: u64,
     /// It is the group's offset as [`Consumer::External`].
@@ -50,12 +50,12 @@ pub(super) enum IfAhead {
 
 /// Why the remaining offsets of a group are not moved.
 enum GroupStop {
-    Interrupted(Interruption),
-    GaveUp(Outcome),
+    Interrupted(PassInterruption),
+    GaveUp(OffsetSyncOutcome),
 }
 
-impl From<Interruption> for GroupStop {
-    fn from(interruption: Interruption) -> GroupStop {
+impl From<PassInterruption> for GroupStop {
+    fn from(interruption: PassInterruption) -> GroupStop {
         GroupStop::Interrupted(interruption)
     }
 }
@@ -63,7 +63,7 @@ impl From<Interruption> for GroupStop {
 /// The offsets that an attempt has not stored, for a reason that may pass.
 #[derive(Default)]
 struct Postponed {
-    offsets: Vec<Wanted>,
+    offsets: Vec<WantedOffset>,
     /// The group's failure if no attempt is left.
     why: String,
     /// The connection that had joined the group has ended.
@@ -71,7 +71,7 @@ struct Postponed {
 }
 
 pub(super) struct GroupSync<'a, A> {
-    pub pass: &'a Pass<'a, A>,
+    pub pass: &'a OffsetSyncPass<'a, A>,
     pub topic: &'a TopicPlan,
     /// Of the destination topic.
     pub created_at: u64,
@@ -83,7 +83,7 @@ pub(super) struct GroupSync<'a, A> {
 
 impl<A: ClusterAdmin> GroupSync<'_, A> {
     /// Returns `None` if the pass has ended before there was anything to report.
-    pub async fn run(mut self, wanted: &[Wanted]) -> Option<GroupReport> {
+    pub async fn run(mut self, wanted: &[WantedOffset]) -> Option<GroupReport> {
         let pass = self.pass;
         let is_serial = pass.scope.destination.serializes_changes();
         let turns = if is_serial { MAX_IN_FLIGHT / SERIAL_GROUPS } else { 1 };
@@ -93,19 +93,19 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             pass.leave(&self.membership()).await;
         }
         let outcome = match synced {
-            Ok(()) => Outcome::Synced,
+            Ok(()) => OffsetSyncOutcome::Synced,
             Err(GroupStop::GaveUp(outcome)) => outcome,
-            Err(GroupStop::Interrupted(Interruption::Failed(error))) => {
-                Outcome::Failed(self.describe(&error))
+            Err(GroupStop::Interrupted(PassInterruption::Failed(error))) => {
+                OffsetSyncOutcome::Failed(self.describe(&error))
             }
             Err(_) if self.report.moves.is_empty() => return None,
-            Err(GroupStop::Interrupted(Interruption::PassEnded)) => Outcome::Behind,
+            Err(GroupStop::Interrupted(PassInterruption::PassEnded)) => OffsetSyncOutcome::Behind,
         };
         self.report.note(outcome);
         Some(self.report)
     }
 
-    async fn sync(&mut self, wanted: &[Wanted]) -> Result<(), GroupStop> {
+    async fn sync(&mut self, wanted: &[WantedOffset]) -> Result<(), GroupStop> {
         let is_dry = self.pass.rules.is_dry;
         if self.report.is_new && is_dry {
             let stored = wanted.iter().filter(|wanted| wanted.offset.is_some());
@@ -125,7 +125,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         if differing.is_empty() {
             Ok(())
         } else if self.has_members {
-            Err(GroupStop::GaveUp(Outcome::Active))
+            Err(GroupStop::GaveUp(OffsetSyncOutcome::Active))
         } else if is_dry {
             self.report.moves.extend(differing.iter().map(|(wanted, from)| wanted.moved(*from)));
             Ok(())
@@ -134,11 +134,11 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         }
     }
 
-    async fn create(&self) -> Result<(), Interruption> {
-        let Membership { topic: TopicName { stream, topic }, group } = self.membership();
+    async fn create(&self) -> Result<(), PassInterruption> {
+        let JoinedGroup { topic: TopicName { stream, topic }, group } = self.membership();
         let create = Call::CreateGroup { stream, topic, group };
         match self.pass.request(self.pass.scope.destination.call(&create)).await {
-            Err(Interruption::Failed(error))
+            Err(PassInterruption::Failed(error))
                 if error.refusal().is_some_and(ServerError::is_exists) =>
             {
                 Ok(())
@@ -150,8 +150,8 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     /// Reads the offsets at the destination. Returns those that must move, each with its value.
     async fn differing(
         &mut self,
-        wanted: &[Wanted],
-    ) -> Result<Vec<(Wanted, Option<u64>)>, Interruption> {
+        wanted: &[WantedOffset],
+    ) -> Result<Vec<(WantedOffset, Option<u64>)>, PassInterruption> {
         let read = self.pass.request_each(wanted, async |wanted| {
             let consumer = self.report.consumer.of_kind(wanted.is_external);
             let destination = self.pass.scope.destination;
@@ -164,7 +164,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
 
     /// A store that is refused for a moment begins again with its read, because a consumer may
     /// have joined.
-    async fn move_offsets(&mut self, mut offsets: Vec<Wanted>) -> Result<(), GroupStop> {
+    async fn move_offsets(&mut self, mut offsets: Vec<WantedOffset>) -> Result<(), GroupStop> {
         let mut pauses = BUSY_PAUSES.into_iter();
         let mut must_join = offsets.iter().any(|wanted| self.needs_membership(*wanted));
         loop {
@@ -179,7 +179,8 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             if postponed.offsets.is_empty() {
                 return Ok(());
             }
-            let pause = pauses.next().ok_or(GroupStop::GaveUp(Outcome::Failed(postponed.why)))?;
+            let pause =
+                pauses.next().ok_or(GroupStop::GaveUp(OffsetSyncOutcome::Failed(postponed.why)))?;
             self.pass.scope.destination.sleep(pause).await;
             offsets = postponed.offsets;
             must_join = postponed.must_join;
@@ -193,14 +194,14 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             Some(info) if info.created_at == self.created_at => Ok(()),
             _ => {
                 let why = "destination: the topic was replaced".to_owned();
-                Err(GroupStop::GaveUp(Outcome::Failed(why)))
+                Err(GroupStop::GaveUp(OffsetSyncOutcome::Failed(why)))
             }
         }
     }
 
     async fn move_part(
         &mut self,
-        part: &[Wanted],
+        part: &[WantedOffset],
         postponed: &mut Postponed,
     ) -> Result<(), GroupStop> {
         let pass = self.pass;
@@ -215,22 +216,26 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
                     return Ok(());
                 }
                 1 => {}
-                _ => return Err(GroupStop::GaveUp(Outcome::Active)),
+                _ => return Err(GroupStop::GaveUp(OffsetSyncOutcome::Active)),
             }
         }
         moves.retain(|(wanted, _)| {
             let copies = pass.scope.copies.borrow();
             let is_current = copies.is_current(self.topic, wanted.partition, wanted.epoch);
-            self.report.note(if is_current { Outcome::Synced } else { Outcome::Behind });
+            self.report.note(if is_current {
+                OffsetSyncOutcome::Synced
+            } else {
+                OffsetSyncOutcome::Behind
+            });
             is_current
         });
-        let store = async |(wanted, _): &(Wanted, _)| pass.request(self.store(*wanted)).await;
+        let store = async |(wanted, _): &(WantedOffset, _)| pass.request(self.store(*wanted)).await;
         let results = side_by_side(&moves, store).await;
         let mut outcome = Ok(());
         for ((wanted, from), result) in moves.into_iter().zip(results) {
             match result {
                 Ok(()) => self.report.moves.push(wanted.moved(from)),
-                Err(Interruption::Failed(error)) => {
+                Err(PassInterruption::Failed(error)) => {
                     outcome = outcome.and(self.handle_refusal(wanted, from, error, postponed));
                 }
                 Err(ended) => outcome = outcome.and(Err(ended)),
@@ -239,7 +244,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         Ok(outcome?)
     }
 
-    async fn members(&self) -> Result<u32, Interruption> {
+    async fn members(&self) -> Result<u32, PassInterruption> {
         let list = self.pass.scope.destination.groups(&self.topic.downstream);
         let groups = self.pass.request(list).await?;
         let name = self.report.consumer.name();
@@ -247,9 +252,9 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     }
 
     /// A store is sent only once, because what was read before it may no longer hold afterwards.
-    async fn store(&self, wanted: Wanted) -> Result<(), AdminError> {
+    async fn store(&self, wanted: WantedOffset) -> Result<(), AdminError> {
         let TopicName { stream, topic } = self.topic.downstream.clone();
-        let Wanted { partition, offset, is_external, .. } = wanted;
+        let WantedOffset { partition, offset, is_external, .. } = wanted;
         let consumer = self.report.consumer.of_kind(is_external);
         let destination = self.pass.scope.destination;
         let store = Call::StoreOffset { stream, topic, consumer, partition, offset };
@@ -260,44 +265,46 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     /// Takes the error of a store. Returns it if it ends the group's sync.
     fn handle_refusal(
         &mut self,
-        wanted: Wanted,
+        wanted: WantedOffset,
         from: Option<u64>,
         error: AdminError,
         postponed: &mut Postponed,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), PassInterruption> {
         match error.refusal().map(|refusal| refusal.code) {
             Some(OFFSET_NOT_FOUND) if wanted.offset.is_none() => {}
             // The destination has lost messages, which the feed will copy again.
-            Some(INVALID_OFFSET) if from < wanted.offset => self.report.note(Outcome::Behind),
+            Some(INVALID_OFFSET) if from < wanted.offset => {
+                self.report.note(OffsetSyncOutcome::Behind)
+            }
             Some(code) if error.is_unavailable() || NOT_THE_OWNER.contains(&code) => {
                 postponed.offsets.push(wanted);
                 postponed.why = self.describe(&error);
             }
-            _ => return Err(Interruption::Failed(error)),
+            _ => return Err(PassInterruption::Failed(error)),
         }
         Ok(())
     }
 
     /// Records an offset that is ahead and stays so.
-    fn must_move(&mut self, wanted: Wanted, stored: Option<u64>) -> bool {
+    fn must_move(&mut self, wanted: WantedOffset, stored: Option<u64>) -> bool {
         if stored <= wanted.offset || !wanted.is_exact {
             return stored < wanted.offset;
         }
         match self.if_ahead {
             IfAhead::Rewind => return true,
-            IfAhead::Refuse => self.report.note(Outcome::Ahead),
+            IfAhead::Refuse => self.report.note(OffsetSyncOutcome::Ahead),
             IfAhead::Keep => {}
         }
         self.report.ahead.push(wanted.moved(stored));
         false
     }
 
-    fn needs_membership(&self, wanted: Wanted) -> bool {
+    fn needs_membership(&self, wanted: WantedOffset) -> bool {
         matches!(self.report.consumer, Consumer::Group(_)) && !wanted.is_external
     }
 
-    fn membership(&self) -> Membership {
-        Membership { topic: self.topic.downstream.clone(), group: self.report.consumer.name() }
+    fn membership(&self) -> JoinedGroup {
+        JoinedGroup { topic: self.topic.downstream.clone(), group: self.report.consumer.name() }
     }
 
     fn describe(&self, error: &AdminError) -> String {
@@ -305,7 +312,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     }
 }
 
-impl Wanted {
+impl WantedOffset {
     fn moved(self, from: Option<u64>) -> Move {
         Move { partition: self.partition, from, to: self.offset }
     }

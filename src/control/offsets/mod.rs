@@ -1,9 +1,9 @@
 //! Copies the offsets of consumers to the destination of a mirror.
 //!
-//! A [`Pass`] visits every topic once. It reads each group's offsets upstream, translates them
-//! through the offset maps ([`copies`]), and advances the destination's group where that is needed
-//! and allowed ([`group`]). [`Rounds`] keeps the results of the passes that [`task`] repeats in
-//! the daemon.
+//! A [`OffsetSyncPass`] visits every topic once. It reads each group's offsets upstream, translates
+//! them through the offset maps ([`copies`]), and advances the destination's group where that is
+//! needed and allowed ([`group`]). [`OffsetSyncRounds`] keeps the results of the passes that
+//! [`task`] repeats in the daemon.
 
 mod copies;
 mod group;
@@ -18,16 +18,16 @@ mod topic;
 pub(crate) use self::copies::Copies;
 use self::group::IfAhead;
 pub(crate) use self::pass::SyncScope;
-use self::pass::{Pass, PassMemory};
+use self::pass::{OffsetSyncPass, PassMemory};
 pub(crate) use self::report::Report;
-pub(crate) use self::rounds::Rounds;
+pub(crate) use self::rounds::OffsetSyncRounds;
 use crate::admin_client::ClusterAdmin;
 use crate::config::ConsumerId;
 use crate::iggy_wire::management::Consumer;
 
 /// Makes one pass, for a command. The caller closes the connections.
 pub(crate) async fn sync_once(scope: &SyncScope<'_, impl ClusterAdmin>, rules: &Rules) -> Report {
-    Pass::new(scope, rules, &PassMemory::default()).run().await
+    OffsetSyncPass::new(scope, rules, &PassMemory::default()).run().await
 }
 
 /// What a pass may do, and which consumers it knows besides the groups.

@@ -1,4 +1,5 @@
-//! One pass over all topics, which run side by side. It leaves every group that it joins.
+//! One pass of the offset sync. It handles all topics concurrently, and leaves every consumer group
+//! that it has joined, even if it is cancelled.
 //!
 //! Each offset of a consumer is read and stored by one sequence of requests, and a pass ends only
 //! after its last reply. An older reply can therefore never overwrite a newer one.
@@ -38,24 +39,24 @@ pub(super) struct PassMemory {
     /// The topics without consumers, about which the destination had nothing to report.
     pub plain: RefCell<BTreeSet<TopicPlan>>,
     /// The groups to leave. On 0.10 a membership outlives connections, so only an answer ends it.
-    joined: RefCell<BTreeSet<Membership>>,
+    joined: RefCell<BTreeSet<JoinedGroup>>,
 }
 
 /// A group at the destination that may count this session as a member.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Membership {
+pub(super) struct JoinedGroup {
     pub topic: TopicName,
     pub group: Arc<str>,
 }
 
 /// Why a request of a pass has no answer.
-pub(super) enum Interruption {
+pub(super) enum PassInterruption {
     /// The whole pass is ending, and reports the cause itself.
     PassEnded,
     Failed(AdminError),
 }
 
-pub(super) struct Pass<'a, A> {
+pub(super) struct OffsetSyncPass<'a, A> {
     pub scope: &'a SyncScope<'a, A>,
     pub rules: &'a Rules,
     memory: &'a PassMemory,
@@ -67,9 +68,9 @@ pub(super) struct Pass<'a, A> {
     problem: std::cell::OnceCell<String>,
 }
 
-impl<'a, A: ClusterAdmin> Pass<'a, A> {
+impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
     pub fn new(scope: &'a SyncScope<'a, A>, rules: &'a Rules, memory: &'a PassMemory) -> Self {
-        Pass {
+        OffsetSyncPass {
             scope,
             rules,
             memory,
@@ -114,16 +115,16 @@ impl<'a, A: ClusterAdmin> Pass<'a, A> {
     pub async fn request<T>(
         &self,
         request: impl Future<Output = Result<T, AdminError>>,
-    ) -> Result<T, Interruption> {
+    ) -> Result<T, PassInterruption> {
         if self.problem.get().is_some() || (self.scope.is_cancelled)() {
-            return Err(Interruption::PassEnded);
+            return Err(PassInterruption::PassEnded);
         }
         request.await.map_err(|error| match &error.cause {
             AdminErrorCause::Unreachable(cause) => {
                 self.problem.get_or_init(|| cause.to_string());
-                Interruption::PassEnded
+                PassInterruption::PassEnded
             }
-            _ => Interruption::Failed(error),
+            _ => PassInterruption::Failed(error),
         })
     }
 
@@ -132,7 +133,7 @@ impl<'a, A: ClusterAdmin> Pass<'a, A> {
         &self,
         items: impl IntoIterator<Item = I>,
         request: impl AsyncFn(I) -> Result<T, AdminError>,
-    ) -> Result<Vec<T>, Interruption> {
+    ) -> Result<Vec<T>, PassInterruption> {
         let has_failed = Cell::new(false);
         let answers = side_by_side(items, async |item| {
             if has_failed.get() {
@@ -143,9 +144,9 @@ impl<'a, A: ClusterAdmin> Pass<'a, A> {
         answers.await.into_iter().flatten().collect()
     }
 
-    /// [`Pass::leave`] must follow, also if this fails.
-    pub async fn join(&self, membership: &Membership) -> Result<(), Interruption> {
-        let Membership { topic: TopicName { stream, topic }, group } = membership.clone();
+    /// [`OffsetSyncPass::leave`] must follow, also if this fails.
+    pub async fn join(&self, membership: &JoinedGroup) -> Result<(), PassInterruption> {
+        let JoinedGroup { topic: TopicName { stream, topic }, group } = membership.clone();
         let join = async {
             self.memory.joined.borrow_mut().insert(membership.clone());
             self.scope.destination.call(&Call::JoinGroup { stream, topic, group }).await
@@ -155,11 +156,11 @@ impl<'a, A: ClusterAdmin> Pass<'a, A> {
 
     /// Leaves the group if it was joined. After a failure the pass ends, and the next one tries
     /// again before it does anything else.
-    pub async fn leave(&self, membership: &Membership) {
+    pub async fn leave(&self, membership: &JoinedGroup) {
         if !self.memory.joined.borrow().contains(membership) {
             return;
         }
-        let Membership { topic: TopicName { stream, topic }, group } = membership.clone();
+        let JoinedGroup { topic: TopicName { stream, topic }, group } = membership.clone();
         let left = self.scope.destination.call(&Call::LeaveGroup { stream, topic, group }).await;
         let is_no_member = |error: &AdminError| {
             error.refusal().is_some_and(|error| {

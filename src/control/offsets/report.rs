@@ -1,4 +1,4 @@
-//! The result of one pass, and the words for its failures.
+//! The result of one pass of the offset sync, and the messages that describe its failures.
 
 use std::fmt;
 
@@ -39,7 +39,7 @@ pub(crate) struct GroupReport {
     /// The upstream topic.
     pub topic: TopicName,
     pub consumer: Consumer,
-    pub outcome: Outcome,
+    pub outcome: OffsetSyncOutcome,
     /// The destination did not have the group.
     pub is_new: bool,
     /// It has members upstream.
@@ -53,7 +53,7 @@ pub(crate) struct GroupReport {
 
 /// From the best to the worst.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Outcome {
+pub(crate) enum OffsetSyncOutcome {
     /// The group continues at the destination where it is upstream, or may be further there.
     Synced,
     /// The group has read messages upstream that are not copied yet. A later pass finishes it.
@@ -76,7 +76,7 @@ pub(crate) struct Move {
 impl GroupReport {
     pub(super) fn new(topic: TopicName, consumer: Consumer) -> GroupReport {
         let (is_new, is_in_use, moves, ahead, unread_missing) = Default::default();
-        let outcome = Outcome::Synced;
+        let outcome = OffsetSyncOutcome::Synced;
         GroupReport { topic, consumer, outcome, is_new, is_in_use, moves, ahead, unread_missing }
     }
 
@@ -97,7 +97,7 @@ impl GroupReport {
     }
 
     /// Keeps the worse outcome.
-    pub(super) fn note(&mut self, outcome: Outcome) {
+    pub(super) fn note(&mut self, outcome: OffsetSyncOutcome) {
         self.outcome = outcome.max(self.outcome.clone());
     }
 }
@@ -114,7 +114,8 @@ impl Report {
 
     /// The problems, then the failed groups. Names are escaped.
     pub fn failures(&self) -> impl Iterator<Item = String> {
-        let failed = self.groups.iter().filter(|it| matches!(it.outcome, Outcome::Failed(_)));
+        let failed =
+            self.groups.iter().filter(|it| matches!(it.outcome, OffsetSyncOutcome::Failed(_)));
         self.problems.iter().cloned().chain(failed.map(GroupReport::to_string))
     }
 
@@ -122,11 +123,11 @@ impl Report {
         let mut counts = OffsetCounts::default();
         for group in &self.groups {
             *match group.outcome {
-                Outcome::Synced => &mut counts.synced,
-                Outcome::Behind => &mut counts.behind,
-                Outcome::Active => &mut counts.active,
-                Outcome::Ahead => &mut counts.ahead,
-                Outcome::Failed(_) => &mut counts.failed,
+                OffsetSyncOutcome::Synced => &mut counts.synced,
+                OffsetSyncOutcome::Behind => &mut counts.behind,
+                OffsetSyncOutcome::Active => &mut counts.active,
+                OffsetSyncOutcome::Ahead => &mut counts.ahead,
+                OffsetSyncOutcome::Failed(_) => &mut counts.failed,
             } += 1;
         }
         counts
@@ -137,8 +138,8 @@ impl Report {
         let mut report = Readiness::default();
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
-        let active =
-            with(Outcome::Active).map(|it| format!("{it}; stop its members there, or wait"));
+        let active = with(OffsetSyncOutcome::Active)
+            .map(|it| format!("{it}; stop its members there, or wait"));
         let failures: Vec<String> = self.failures().chain(active).collect();
         if !failures.is_empty() {
             report.obstacle(
@@ -146,7 +147,7 @@ impl Report {
                 format!("offsets are not synced ({})", list(&failures, "; ")),
             );
         }
-        let behind: Vec<String> = with(Outcome::Behind).map(GroupReport::name).collect();
+        let behind: Vec<String> = with(OffsetSyncOutcome::Behind).map(GroupReport::name).collect();
         if !behind.is_empty() {
             let names = list(&behind, ", ");
             report.warn(
@@ -155,7 +156,7 @@ impl Report {
             );
         }
         for group in &self.groups {
-            if group.outcome == Outcome::Ahead {
+            if group.outcome == OffsetSyncOutcome::Ahead {
                 let fix = "`tidegate cutover --rewind-groups` sets it to upstream's position, and \
                            `--keep-group NAME` accepts it";
                 let seen = group.ahead_text();
@@ -204,11 +205,11 @@ impl fmt::Display for GroupReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.name())?;
         f.write_str(match &self.outcome {
-            Outcome::Synced => "synced",
-            Outcome::Behind => "behind, because the mirror lags",
-            Outcome::Active => "active at the destination",
-            Outcome::Ahead => "ahead at the destination",
-            Outcome::Failed(why) => why,
+            OffsetSyncOutcome::Synced => "synced",
+            OffsetSyncOutcome::Behind => "behind, because the mirror lags",
+            OffsetSyncOutcome::Active => "active at the destination",
+            OffsetSyncOutcome::Ahead => "ahead at the destination",
+            OffsetSyncOutcome::Failed(why) => why,
         })?;
         if self.is_new {
             f.write_str("; new at the destination")?;

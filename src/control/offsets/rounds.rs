@@ -1,8 +1,8 @@
-//! The passes of the daemon, and what status shows of them.
+//! Keeps the results of the daemon's repeated offset sync passes, and derives the status from them.
 
 use std::cell::RefCell;
 
-use super::pass::{Pass, PassMemory, SyncScope};
+use super::pass::{OffsetSyncPass, PassMemory, SyncScope};
 use super::{Report, Rules};
 use crate::admin_client::ClusterAdmin;
 use crate::status::offsets::OffsetFigures;
@@ -13,7 +13,7 @@ use crate::time::Now;
 /// Every so many rounds the destination is asked about the topics without consumers too.
 const FULL_ROUND: u64 = 6;
 
-pub(crate) struct Rounds {
+pub(crate) struct OffsetSyncRounds {
     rules: Rules,
     memory: PassMemory,
     results: RefCell<RoundResults>,
@@ -26,9 +26,9 @@ struct RoundResults {
     checked: Checked,
 }
 
-impl Rounds {
-    pub fn new(rules: Rules) -> Rounds {
-        Rounds { rules, memory: PassMemory::default(), results: RefCell::default() }
+impl OffsetSyncRounds {
+    pub fn new(rules: Rules) -> OffsetSyncRounds {
+        OffsetSyncRounds { rules, memory: PassMemory::default(), results: RefCell::default() }
     }
 
     /// The part of the readiness report that concerns consumers and partitions.
@@ -62,7 +62,7 @@ impl Rounds {
             is_cut.get()
         };
         let scope = SyncScope { is_cancelled, ..*scope };
-        let report = Pass::new(&scope, &self.rules, &self.memory).run().await;
+        let report = OffsetSyncPass::new(&scope, &self.rules, &self.memory).run().await;
         let mut results = self.results.borrow_mut();
         results.figures.rounds += 1;
         let stored = report.groups.iter().map(|group| group.moves.len() as u64);

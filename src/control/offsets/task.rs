@@ -1,14 +1,14 @@
-//! The daemon's task that repeats the passes of one mirror.
+//! The daemon's task that repeats the offset sync of one mirror.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Copies, Rounds, Rules, SyncScope};
+use super::{Copies, OffsetSyncRounds, Rules, SyncScope};
 use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::batch::SourceKey;
 use crate::config::{MirrorOptions, TopicPlan};
-use crate::control::{Control, provisioning, readiness};
+use crate::control::{Control, provision, readiness};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::readiness::Checked;
 
@@ -18,7 +18,7 @@ const IDLE_CHECK: Duration = Duration::from_millis(100);
 /// The offset sync of one mirror, shared by its task and the rest of the control thread.
 pub(in crate::control) struct OffsetSync {
     copies: RefCell<Copies>,
-    rounds: Rounds,
+    rounds: OffsetSyncRounds,
     /// The time from the end of a round to the start of the next.
     interval: Duration,
     /// The task has sessions to log out before the process ends.
@@ -31,7 +31,7 @@ impl OffsetSync {
         let rules = Rules::default().with_standalone(&options.standalone_consumers);
         Some(OffsetSync {
             copies: RefCell::default(),
-            rounds: Rounds::new(rules),
+            rounds: OffsetSyncRounds::new(rules),
             interval: options.sync_consumer_offsets?,
             needs_logout: Cell::new(false),
         })
@@ -61,7 +61,7 @@ impl OffsetSync {
 }
 
 /// Runs rounds until the source is ending, if it syncs offsets.
-pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provisioning::Source>) {
+pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provision::task::MirrorTask>) {
     let Some(sync) = &source.offsets else { return };
     let upstream = &AdminClient::new(&source.plan.from, &control.resolver);
     let destination = &AdminClient::new(&source.plan.to, &control.resolver);
@@ -76,7 +76,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provisionin
         sync.needs_logout.set(true);
         let round = sync.rounds.run(&scope, || control.clock.now());
         // If the round is dropped, its memberships end with the connection.
-        let news = source.ending.unless(provisioning::REPLY_GRACE, round).await;
+        let news = source.ending.unless(provision::task::REPLY_GRACE, round).await;
         sync.needs_logout.set(upstream.needs_logout() || destination.needs_logout());
         readiness::task::log(&source.plan.key, news.unwrap_or_default());
         source.ending.wait(sync.interval).await;

@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::copies::{Copied, Translated};
-use super::report::Outcome;
+use super::copies::{CopiedPartition, Translated};
+use super::report::OffsetSyncOutcome;
 use super::*;
 use crate::admin_client::MAX_IN_FLIGHT;
 use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
@@ -20,8 +20,8 @@ type Ending = Result<Answer, CallError>;
 
 const SIDES: [Side; 2] = [Side::Upstream, Side::Downstream];
 
-fn copied(map: OffsetMap, position: u64) -> Copied {
-    Copied { epoch: 0, position, map, created_at: (1, 1) }
+fn copied(map: OffsetMap, position: u64) -> CopiedPartition {
+    CopiedPartition { epoch: 0, position, map, created_at: (1, 1) }
 }
 
 #[test]
@@ -71,11 +71,11 @@ fn the_next_message_at_the_destination_is_the_copy_of_the_next_one_upstream() {
 fn messages_below_a_new_rebuilt_or_shortened_map_are_never_skipped() {
     let after_reset = copied(OffsetMap::starting(100, 100), 120);
     assert_eq!(after_reset.translate(Some(50)), Translated::Unmapped(100));
-    let rebuilt = Copied { epoch: 1, ..copied(OffsetMap::starting(100, 90), 120) };
+    let rebuilt = CopiedPartition { epoch: 1, ..copied(OffsetMap::starting(100, 90), 120) };
     assert_eq!(rebuilt.translate(Some(50)), Translated::Unmapped(100));
     assert_eq!(rebuilt.translate(None), Translated::Exact(None));
     assert_eq!(rebuilt.translate(Some(99)), Translated::Exact(Some(89)));
-    let restarted = Copied { epoch: 1, ..copied(OffsetMap::starting(0, 90), 20) };
+    let restarted = CopiedPartition { epoch: 1, ..copied(OffsetMap::starting(0, 90), 20) };
     assert_eq!(restarted.translate(None), Translated::Exact(Some(89)));
     let mut map = OffsetMap::starting(0, 0);
     (1..=MAX_PIECES as u64).for_each(|n| map.push(n * 10, n * 5));
@@ -183,7 +183,7 @@ impl Servers {
     }
 
     /// One round, which is cancelled from call number `cancel_at` on.
-    fn round(&mut self, rounds: &Rounds, copies: &RefCell<Copies>, cancel_at: usize) {
+    fn round(&mut self, rounds: &OffsetSyncRounds, copies: &RefCell<Copies>, cancel_at: usize) {
         let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
         self.serve(copies, cancel_at, round, |_, _, _| None);
     }
@@ -217,8 +217,8 @@ fn copies(topics: usize, position: u64) -> RefCell<Copies> {
     RefCell::new(copies)
 }
 
-fn rounds() -> Rounds {
-    Rounds::new(Rules::default())
+fn rounds() -> OffsetSyncRounds {
+    OffsetSyncRounds::new(Rules::default())
 }
 
 #[test]
@@ -251,7 +251,11 @@ fn a_consumer_that_comes_at_any_moment_before_the_store_is_left_alone() {
                 None
             });
             let there = servers.g(Side::Downstream);
-            let expected = if stays { (11, Outcome::Active) } else { (17, Outcome::Ahead) };
+            let expected = if stays {
+                (11, OffsetSyncOutcome::Active)
+            } else {
+                (17, OffsetSyncOutcome::Ahead)
+            };
             assert_eq!((there.offset.unwrap(), report.groups[0].outcome.clone()), expected);
             assert!(!there.is_joined, "at call {moment}");
         }
@@ -260,7 +264,7 @@ fn a_consumer_that_comes_at_any_moment_before_the_store_is_left_alone() {
 
 #[test]
 fn a_group_with_members_is_active_only_while_it_is_behind() {
-    use Outcome::{Active, Synced};
+    use OffsetSyncOutcome::{Active, Synced};
     for is_dry in [false, true] {
         for (offset, outcome) in [(None, Active), (Some(13), Active), (Some(14), Synced)] {
             let mut servers = Servers::new();
@@ -342,7 +346,7 @@ fn nothing_is_written_for_a_replaced_topic_or_under_an_old_epoch() {
     let (mut servers, copies, rules) = (Servers::new(), copies(1, 10), Rules::default());
     let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
     let report = servers.serve(&copies, usize::MAX, pass, |_, _, _| {
-        let refilled = Copied { epoch: 1, ..copied(OffsetMap::starting(3, 0), 10) };
+        let refilled = CopiedPartition { epoch: 1, ..copied(OffsetMap::starting(3, 0), 10) };
         copies.borrow_mut().set(plan(0), 0, Some(refilled));
         None
     });

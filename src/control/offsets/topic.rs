@@ -1,12 +1,12 @@
-//! One topic in one pass: reads the offsets of all its consumers upstream, and then compares and
-//! moves them at the destination.
+//! Syncs the offsets of one topic: reads those of all its consumers upstream, compares them with
+//! the destination's, and advances the destination's where needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::copies::{Copied, Translated};
-use super::group::{GroupSync, IfAhead, Wanted};
-use super::pass::{Interruption, Pass};
-use super::report::{GroupReport, Outcome, Report, WiderCopy, describe};
+use super::copies::{CopiedPartition, Translated};
+use super::group::{GroupSync, IfAhead, WantedOffset};
+use super::pass::{OffsetSyncPass, PassInterruption};
+use super::report::{GroupReport, OffsetSyncOutcome, Report, WiderCopy, describe};
 use crate::admin_client::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
@@ -20,9 +20,9 @@ const OWN_PREFIX: &str = "tidegate.";
 /// partition, and a replicated partition of 0.9 queues only so many writes.
 const GROUPS_AT_ONCE: usize = 32;
 
-struct Group {
+struct UpstreamGroup {
     report: GroupReport,
-    wanted: Vec<Wanted>,
+    wanted: Vec<WantedOffset>,
     /// Its next upstream offset in each partition where it has stored one.
     next: BTreeMap<u32, u64>,
     may_be_external: bool,
@@ -43,17 +43,17 @@ struct OffsetRead {
 
 /// Why a topic is given up for this pass.
 enum TopicStop {
-    Interrupted(Side, Interruption),
+    Interrupted(Side, PassInterruption),
     /// Every consumer of the topic gets this outcome.
-    GaveUp(Outcome),
+    GaveUp(OffsetSyncOutcome),
 }
 
 pub(super) struct TopicSync<'a, A> {
-    pass: &'a Pass<'a, A>,
+    pass: &'a OffsetSyncPass<'a, A>,
     topic: &'a TopicPlan,
     /// As they were before any offset was read.
-    partitions: Vec<(u32, Option<Copied>)>,
-    groups: Vec<Group>,
+    partitions: Vec<(u32, Option<CopiedPartition>)>,
+    groups: Vec<UpstreamGroup>,
     upstream_groups: BTreeSet<String>,
     /// The destination has shown the topic.
     has_seen_destination: bool,
@@ -61,7 +61,7 @@ pub(super) struct TopicSync<'a, A> {
 }
 
 impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
-    pub fn new(pass: &'a Pass<'a, A>, topic: &'a TopicPlan) -> Self {
+    pub fn new(pass: &'a OffsetSyncPass<'a, A>, topic: &'a TopicPlan) -> Self {
         TopicSync {
             pass,
             topic,
@@ -78,16 +78,18 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     /// ask the destination.
     pub async fn run(mut self, was_plain: bool) -> (Report, bool) {
         let outcome = match self.sync(was_plain).await {
-            Ok(()) => Outcome::Synced,
+            Ok(()) => OffsetSyncOutcome::Synced,
             Err(TopicStop::GaveUp(outcome)) => outcome,
-            Err(TopicStop::Interrupted(_, Interruption::PassEnded)) => return (self.report, false),
-            Err(TopicStop::Interrupted(side, Interruption::Failed(error))) => {
+            Err(TopicStop::Interrupted(_, PassInterruption::PassEnded)) => {
+                return (self.report, false);
+            }
+            Err(TopicStop::Interrupted(side, PassInterruption::Failed(error))) => {
                 let why = describe(&error, side, self.name(side));
                 if self.groups.is_empty() {
                     let topic = self.topic.upstream.to_string();
                     self.report.problems.push(format!("groups of {}: {why}", topic.escape_debug()));
                 }
-                Outcome::Failed(why)
+                OffsetSyncOutcome::Failed(why)
             }
         };
         for mut group in std::mem::take(&mut self.groups) {
@@ -102,7 +104,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     async fn sync(&mut self, was_plain: bool) -> Result<(), TopicStop> {
         let groups = match self.list_groups(Side::Upstream).await {
             // The feeds report a missing topic.
-            Err(TopicStop::Interrupted(_, Interruption::Failed(error))) if error.is_not_found() => {
+            Err(TopicStop::Interrupted(_, PassInterruption::Failed(error)))
+                if error.is_not_found() =>
+            {
                 return Ok(());
             }
             groups => groups?,
@@ -111,7 +115,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         self.read_offsets().await?;
         let is_halted = !self.partitions.is_empty() && self.copied().next().is_none();
         if is_halted || (was_plain && self.groups.is_empty()) {
-            return Err(TopicStop::GaveUp(Outcome::Behind));
+            return Err(TopicStop::GaveUp(OffsetSyncOutcome::Behind));
         }
         // The lookups follow the reads, so that those are known to be of the topic that was copied.
         let original = self.identify(Side::Upstream).await?;
@@ -119,7 +123,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         self.has_seen_destination = true;
         self.compare_topics(&original, &copy);
         if self.partitions.is_empty() {
-            return Err(TopicStop::GaveUp(Outcome::Behind));
+            return Err(TopicStop::GaveUp(OffsetSyncOutcome::Behind));
         }
         let there = self.list_groups(Side::Downstream).await?;
         self.handle_members(&there);
@@ -137,7 +141,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
 
     async fn read_offsets(&mut self) -> Result<(), TopicStop> {
         let mut reads = Vec::new();
-        for (group, Group { may_be_external, .. }) in self.groups.iter().enumerate() {
+        for (group, UpstreamGroup { may_be_external, .. }) in self.groups.iter().enumerate() {
             for partition in 0..self.partitions.len() {
                 let read = OffsetRead { group, partition, is_external: false };
                 reads.push(read);
@@ -172,19 +176,20 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         let info = self.pass.request(self.pass.cluster(side).topic(self.name(side))).await;
         let info = info.map_err(|why| TopicStop::Interrupted(side, why))?;
         let seen = info.as_ref().map(|info| info.created_at);
-        let known = |copied: &Copied| [copied.created_at.0, copied.created_at.1][side as usize];
+        let known =
+            |copied: &CopiedPartition| [copied.created_at.0, copied.created_at.1][side as usize];
         if self.copied().any(|(_, copied)| Some(known(copied)) != seen) {
             let name = if side == Side::Upstream { "upstream" } else { "destination" };
             let why = format!("{name}: the topic was deleted or replaced");
-            return Err(TopicStop::GaveUp(Outcome::Failed(why)));
+            return Err(TopicStop::GaveUp(OffsetSyncOutcome::Failed(why)));
         }
-        info.ok_or(TopicStop::GaveUp(Outcome::Behind))
+        info.ok_or(TopicStop::GaveUp(OffsetSyncOutcome::Behind))
     }
 
     /// Moves one consumer in the destination topic `copy`. `None` if the pass has ended first.
-    async fn advance(&self, mut group: Group, copy: &TopicInfo) -> Option<Group> {
+    async fn advance(&self, mut group: UpstreamGroup, copy: &TopicInfo) -> Option<UpstreamGroup> {
         // A partition that retention has emptied takes no offset, and needs none.
-        let is_emptied = |wanted: &Wanted| {
+        let is_emptied = |wanted: &WantedOffset| {
             let row = copy.partition(wanted.partition).filter(|row| row.messages_count == 0);
             !wanted.is_external && row.is_some_and(|row| row.end() > wanted.offset.unwrap_or(0))
         };
@@ -205,20 +210,20 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         Some(group)
     }
 
-    fn record(&mut self, Group { report, next, is_orphan, .. }: Group) {
+    fn record(&mut self, UpstreamGroup { report, next, is_orphan, .. }: UpstreamGroup) {
         let is_unused = next.is_empty() && report.ahead.is_empty() && report.moves.is_empty();
         let is_group = matches!(report.consumer, Consumer::Group(_));
         if is_orphan {
             self.report.orphans.extend((!is_unused).then_some(report));
-        } else if is_group || !is_unused || report.outcome > Outcome::Behind {
+        } else if is_group || !is_unused || report.outcome > OffsetSyncOutcome::Behind {
             self.report.groups.push(report);
         }
     }
 
-    fn group(&self, consumer: Consumer) -> Group {
+    fn group(&self, consumer: Consumer) -> UpstreamGroup {
         let report = GroupReport::new(self.topic.upstream.clone(), consumer);
         let (wanted, next, may_be_external, has_members, is_orphan) = Default::default();
-        Group { report, wanted, next, may_be_external, has_members, is_orphan }
+        UpstreamGroup { report, wanted, next, may_be_external, has_members, is_orphan }
     }
 
     fn handle_groups(&mut self, groups: Vec<GroupInfo>) {
@@ -236,7 +241,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         }
     }
 
-    fn copied(&self) -> impl Iterator<Item = (u32, &Copied)> {
+    fn copied(&self) -> impl Iterator<Item = (u32, &CopiedPartition)> {
         self.partitions.iter().filter_map(|(id, copied)| Some((*id, copied.as_ref()?)))
     }
 
@@ -252,7 +257,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             let held = original.messages_count.saturating_sub(uncopied);
             let kept = down.partition(*id).map_or(0, |row| row.messages_count);
             self.report.has_shorter_copy |= kept < copied.offsets_from(0).min(held);
-            for Group { report, next, .. } in &mut self.groups {
+            for UpstreamGroup { report, next, .. } in &mut self.groups {
                 let is_group = matches!(report.consumer, Consumer::Group(_));
                 // A group that has begun will read its other partitions from their start.
                 let next = next.get(id).copied().or((is_group && !next.is_empty()).then_some(0));
@@ -278,7 +283,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             if lacks_external && group.wanted.iter().any(|it| it.is_external && it.offset.is_some())
             {
                 let why = "destination: server 0.9 cannot keep the offsets of Kafka groups";
-                group.report.note(Outcome::Failed(why.to_owned()));
+                group.report.note(OffsetSyncOutcome::Failed(why.to_owned()));
             }
             group.wanted.retain(|it| {
                 !(it.is_external && lacks_external) && (members.is_some() || it.offset.is_some())
@@ -292,10 +297,11 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
                 let mut group = self.group(Consumer::Group(name.as_str().into()));
                 for (id, copied) in self.copied() {
                     let (epoch, is_external, is_exact) = (copied.epoch, false, true);
-                    let none = Wanted { partition: id, epoch, is_external, offset: None, is_exact };
+                    let none =
+                        WantedOffset { partition: id, epoch, is_external, offset: None, is_exact };
                     group.wanted.push(none);
                 }
-                self.groups.push(Group { is_orphan: true, ..group });
+                self.groups.push(UpstreamGroup { is_orphan: true, ..group });
             }
         }
     }
@@ -308,12 +314,12 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     }
 }
 
-impl Group {
+impl UpstreamGroup {
     /// An external offset names the next message, and any other the last one that was processed.
     fn handle_offset(
         &mut self,
         partition: u32,
-        copied: Option<&Copied>,
+        copied: Option<&CopiedPartition>,
         is_external: bool,
         stored: Option<u64>,
     ) {
@@ -324,20 +330,32 @@ impl Group {
             *next = after(last).max(*next);
         }
         let Some(copied) = copied else {
-            return self.report.note(stored.map_or(Outcome::Synced, |_| Outcome::Behind));
+            return self
+                .report
+                .note(stored.map_or(OffsetSyncOutcome::Synced, |_| OffsetSyncOutcome::Behind));
         };
         let (offset, is_exact) = match copied.translate(last) {
             Translated::Exact(offset) => (offset, true),
             Translated::Capped(offset) => (offset, false),
             Translated::Unmapped(start) => {
-                return self.report.note(Outcome::Failed(format!(
+                return self.report.note(OffsetSyncOutcome::Failed(format!(
                     "its offset in partition {partition} lies before upstream offset {start}, \
                      where the offset map begins"
                 )));
             }
         };
-        self.report.note(if is_exact { Outcome::Synced } else { Outcome::Behind });
+        self.report.note(if is_exact {
+            OffsetSyncOutcome::Synced
+        } else {
+            OffsetSyncOutcome::Behind
+        });
         let offset = if is_external { stored.map(|_| after(offset)) } else { offset };
-        self.wanted.push(Wanted { partition, epoch: copied.epoch, is_external, offset, is_exact });
+        self.wanted.push(WantedOffset {
+            partition,
+            epoch: copied.epoch,
+            is_external,
+            offset,
+            is_exact,
+        });
     }
 }

@@ -1,25 +1,26 @@
-//! The steps of a round that follow each of its two lookups: the marks against echoes, a start by
-//! time, and the destination's options.
+//! The checks that the provisioner makes after it has looked up a topic: the loop guard, the search
+//! for a start by time, and the comparison of the destination's options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Notice;
-use super::echo::{EchoGuard, EchoStep, Facts, Verdict};
+use super::loop_guard::{LoopGuard, LoopGuardDecision, LoopGuardStep, TopicFacts};
 use super::mark::Origin;
-use super::notes::Notes;
 use super::option_sync::OptionSync;
 use super::options::{accepts_other_messages, differences};
-use super::records::Records;
-use super::start_time::{Progress, StartQuery};
-use super::topic::{CLOCK_SLACK, Step, Topic};
+use super::records::ControlRecords;
+use super::start_time::{StartQuery, StartTimeProgress};
+use super::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
+use crate::batch::SourceKey;
 use crate::config::{MirrorOptions, MirrorPlan, OnHistoryChanged, TopicPlan};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::shard::snapshot::SourceFinding;
+use crate::status::condition;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -29,8 +30,8 @@ const NO_SUCH_GROUP: [u32; 2] = [5000, 5003];
 const NOT_UPDATABLE: u32 = 4103;
 
 /// How the round goes on.
-pub(super) enum Outcome {
-    Ask(Step),
+pub(super) enum CheckOutcome {
+    Ask(ProvisionStep),
     Pass,
     /// The round ends without feeds, and the next one starts at this time.
     Wait(Millis, Reason, String),
@@ -42,7 +43,7 @@ pub(super) enum Outcome {
 /// One topic's state for the checks.
 #[derive(Default)]
 pub(super) struct TopicChecks {
-    pub echo: EchoGuard,
+    pub loop_guard: LoopGuard,
     pub options: OptionSync,
     /// The creation time of the upstream topic that the feeds start with, and when it was first
     /// seen.
@@ -54,7 +55,7 @@ pub(super) struct TopicChecks {
 impl TopicChecks {
     /// The operator has resumed or restarted the source, so marks and grants may have changed.
     pub fn forget(&mut self) {
-        self.echo.forget();
+        self.loop_guard.forget();
         self.options = OptionSync::default();
     }
 }
@@ -65,8 +66,8 @@ pub(super) struct Checks {
     sync_topic_options: Option<bool>,
     /// When each topic was last seen empty that has waited for a mark and has no feeds yet.
     held: BTreeMap<TopicPlan, UnixMicros>,
-    skipped: Notes,
-    differing: Notes,
+    skipped: TopicNotes,
+    differing: TopicNotes,
     /// A server has refused a step for the marks, and that is logged.
     has_warned: bool,
     pub notices: Vec<Notice>,
@@ -78,8 +79,8 @@ impl Checks {
             plan,
             sync_topic_options: options.sync_topic_options,
             held: BTreeMap::new(),
-            skipped: Notes::new(reason::COPY_SKIPPED),
-            differing: Notes::new(reason::OPTIONS_DIFFER),
+            skipped: TopicNotes::new(reason::COPY_SKIPPED),
+            differing: TopicNotes::new(reason::OPTIONS_DIFFER),
             has_warned: false,
             notices: Vec::new(),
         }
@@ -106,34 +107,39 @@ impl Checks {
         self.differing.remove(name);
     }
 
-    pub fn handle_upstream(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+    pub fn handle_upstream(&self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         let has_feeds = !topic.added.is_empty();
         topic.checks.first_seen.take_if(|(known, _)| !has_feeds && *known != info.created_at);
         topic.checks.first_seen.get_or_insert((info.created_at, now.mono));
-        topic.checks.echo.handle_upstream(now.mono, info, self.plan.discovery_interval);
+        topic.checks.loop_guard.handle_upstream(now.mono, info, self.plan.discovery_interval);
     }
 
-    pub fn handle_destination(&self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+    pub fn handle_destination(&self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         let written = info.partitions.iter().filter(|row| row.end() > 0).map(|row| row.id);
         let (checks, is_refused) = (&mut topic.checks, !accepts_other_messages(&self.plan));
         let is_foreign = |id: &u32| !topic.added.contains(id) || checks.foreign.contains(id);
         checks.foreign = written.filter(|id| is_refused && is_foreign(id)).collect();
-        checks.echo.handle_destination(info);
+        checks.loop_guard.handle_destination(info);
         let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
         checks.options.handle_lookup(now.mono, found.unwrap_or_default(), &self.plan);
     }
 
     /// What follows the lookups that the round has made so far.
-    pub fn poll(&mut self, now: Now, topic: &mut Topic, records: &mut Records) -> Outcome {
+    pub fn poll(
+        &mut self,
+        now: Now,
+        topic: &mut ProvisionedTopic,
+        records: &mut ControlRecords,
+    ) -> CheckOutcome {
         let next_round = now.mono + self.plan.discovery_interval;
         if let Some(until) = self.unmarked_until(now, topic) {
             self.held.insert(topic.name.clone(), now.wall);
-            return Outcome::Wait(until.min(next_round), reason::RUNNING, String::new());
+            return CheckOutcome::Wait(until.min(next_round), reason::RUNNING, String::new());
         }
         let is_reversed = topic.is_reversed();
-        let Some(upstream) = &topic.upstream else { return Outcome::Pass };
+        let Some(upstream) = &topic.upstream else { return CheckOutcome::Pass };
         let foreign = topic.checks.foreign.range(..upstream.partitions_count).count();
-        let facts = Facts {
+        let facts = TopicFacts {
             name: &topic.name,
             upstream,
             destination: topic.destination.as_ref().map(|(info, _)| info),
@@ -142,23 +148,25 @@ impl Checks {
             is_reversed,
             is_foreign: foreign > 0 && foreign == upstream.partitions.len(),
         };
-        match topic.checks.echo.poll(facts) {
-            Verdict::Ask(step) => Outcome::Ask(Step::Echo(step)),
-            Verdict::Withdrawn => {
+        match topic.checks.loop_guard.poll(facts) {
+            LoopGuardDecision::Ask(step) => CheckOutcome::Ask(ProvisionStep::LoopGuard(step)),
+            LoopGuardDecision::Withdrawn => {
                 let detail = format!("another mirror copies to {} too", topic.name.upstream);
-                Outcome::Retry(reason::WAITING_DESTINATION, detail)
+                CheckOutcome::Retry(reason::WAITING_DESTINATION, detail)
             }
-            Verdict::Echo(origin) => self.refuse(now, topic, &origin, records),
+            LoopGuardDecision::Echo(origin) => self.refuse(now, topic, &origin, records),
             // The next lookup is the first sight of a topic that is no longer a copy.
-            Verdict::Pass if self.skipped.remove(&topic.name) => Outcome::Ask(Step::FindUpstream),
-            Verdict::Pass if topic.destination.is_some() => self.poll_options(now, topic),
-            Verdict::Pass => poll_start(now, topic, records, next_round),
+            LoopGuardDecision::Pass if self.skipped.remove(&topic.name) => {
+                CheckOutcome::Ask(ProvisionStep::FindUpstream)
+            }
+            LoopGuardDecision::Pass if topic.destination.is_some() => self.poll_options(now, topic),
+            LoopGuardDecision::Pass => poll_start(now, topic, records, next_round),
         }
     }
 
     /// A copy is marked right after its creation and before its first message. A pattern therefore
     /// leaves a new topic alone until it has a message, or its mark has had time to arrive.
-    fn unmarked_until(&self, now: Now, topic: &Topic) -> Option<Millis> {
+    fn unmarked_until(&self, now: Now, topic: &ProvisionedTopic) -> Option<Millis> {
         let (info, (_, seen_at)) = (topic.upstream.as_ref()?, topic.checks.first_seen?);
         let is_new = info.created_at.saturating_add(CLOCK_SLACK) > now.wall.0;
         let is_empty = info.partitions.iter().all(|row| row.end() == 0);
@@ -169,10 +177,10 @@ impl Checks {
     fn refuse(
         &mut self,
         now: Now,
-        topic: &mut Topic,
+        topic: &mut ProvisionedTopic,
         origin: &Origin,
-        records: &mut Records,
-    ) -> Outcome {
+        records: &mut ControlRecords,
+    ) -> CheckOutcome {
         self.held.remove(&topic.name);
         let (upstream, cluster) = (&topic.name.upstream, &self.plan.to.key);
         let place = match origin.name() {
@@ -186,20 +194,20 @@ impl Checks {
                 self.notices.push(Notice::Done(text));
             }
             let next_round = now.mono + self.plan.discovery_interval;
-            return Outcome::Wait(next_round, reason::RUNNING, String::new());
+            return CheckOutcome::Wait(next_round, reason::RUNNING, String::new());
         }
-        topic.checks.echo = EchoGuard::default();
-        Outcome::Echo(format!(
+        topic.checks.loop_guard = LoopGuard::default();
+        CheckOutcome::Echo(format!(
             "upstream topic {upstream} is a copy of {place}, so its messages would return there; \
              its mark is the consumer group {:?}",
             origin.group()
         ))
     }
 
-    fn poll_options(&mut self, now: Now, topic: &mut Topic) -> Outcome {
+    fn poll_options(&mut self, now: Now, topic: &mut ProvisionedTopic) -> CheckOutcome {
         let off = self.why_not_synced(topic);
         if off.is_none() && topic.checks.options.poll(now.mono) {
-            return Outcome::Ask(Step::UpdateOption);
+            return CheckOutcome::Ask(ProvisionStep::UpdateOption);
         }
         self.held.remove(&topic.name);
         let TopicPlan { upstream, downstream } = &topic.name;
@@ -213,11 +221,11 @@ impl Checks {
             let text = format!("{upstream} and its copy {downstream} have the same options again");
             self.notices.push(Notice::Done(text));
         }
-        Outcome::Pass
+        CheckOutcome::Pass
     }
 
     /// A limit of this upstream topic must not delete messages that came from elsewhere.
-    fn why_not_synced(&self, topic: &Topic) -> Option<&'static str> {
+    fn why_not_synced(&self, topic: &ProvisionedTopic) -> Option<&'static str> {
         let saved = Some(topic.saved_upstream).filter(|created_at| *created_at != 0);
         let copied = saved.or(topic.checks.first_seen.map(|(created_at, _)| created_at));
         let is_replaced = copied != topic.upstream.as_ref().map(|info| info.created_at);
@@ -237,26 +245,30 @@ impl Checks {
     pub fn handle_answer(
         &mut self,
         now: Now,
-        topic: &mut Topic,
-        records: &mut Records,
+        topic: &mut ProvisionedTopic,
+        records: &mut ControlRecords,
         (answer, silent): (Result<Answer, Failure>, Reason),
-    ) -> Option<Outcome> {
+    ) -> Option<CheckOutcome> {
         match (topic.step, answer) {
-            (Step::UpdateOption, answer) => {
+            (ProvisionStep::UpdateOption, answer) => {
                 self.handle_update(now, topic, answer.err());
                 None
             }
-            (Step::Echo(step), answer) => self.handle_echo(topic, step, answer, silent),
-            (Step::FindStart(query), Ok(Answer::Offset(first))) => {
+            (ProvisionStep::LoopGuard(step), answer) => {
+                self.handle_loop_guard(topic, step, answer, silent)
+            }
+            (ProvisionStep::FindStart(query), Ok(Answer::Offset(first))) => {
                 match query.handle_answer(first) {
-                    Progress::Ask(query) => Some(Outcome::Ask(Step::FindStart(query))),
-                    Progress::Found(offset) => {
+                    StartTimeProgress::Ask(query) => {
+                        Some(CheckOutcome::Ask(ProvisionStep::FindStart(query)))
+                    }
+                    StartTimeProgress::Found(offset) => {
                         records.fix_starts(topic, &[(query.partition, offset)], now.wall);
                         None
                     }
-                    Progress::NotReady => {
+                    StartTimeProgress::NotReady => {
                         let why = "the partition returns no message although it is not empty";
-                        Some(Outcome::Retry(reason::WAITING_UPSTREAM, topic.describe(why)))
+                        Some(CheckOutcome::Retry(reason::WAITING_UPSTREAM, topic.describe(why)))
                     }
                 }
             }
@@ -264,28 +276,28 @@ impl Checks {
         }
     }
 
-    fn handle_echo(
+    fn handle_loop_guard(
         &mut self,
-        topic: &mut Topic,
-        step: EchoStep,
+        topic: &mut ProvisionedTopic,
+        step: LoopGuardStep,
         answer: Result<Answer, Failure>,
         silent: Reason,
-    ) -> Option<Outcome> {
+    ) -> Option<CheckOutcome> {
         let answer = answer.or_else(|failure| match (step, refusal(&failure)) {
-            (EchoStep::Mark, Some(error)) if error.is_exists() => Ok(Answer::Done),
-            (EchoStep::Withdraw | EchoStep::TurnAround, Some(error))
+            (LoopGuardStep::Mark, Some(error)) if error.is_exists() => Ok(Answer::Done),
+            (LoopGuardStep::Withdraw | LoopGuardStep::TurnAround, Some(error))
                 if NO_SUCH_GROUP.contains(&error.code) =>
             {
                 Ok(Answer::Done)
             }
-            (EchoStep::ReadMarks, Some(error)) if error.is_not_found() => {
+            (LoopGuardStep::ReadMarks, Some(error)) if error.is_not_found() => {
                 Ok(Answer::Groups(Vec::new()))
             }
             _ => Err(failure),
         });
         let failure = match answer {
             Ok(answer) => {
-                let is_taken = topic.checks.echo.handle_answer(step, &topic.name, answer);
+                let is_taken = topic.checks.loop_guard.handle_answer(step, &topic.name, answer);
                 return (!is_taken).then(|| failed(topic, None, silent));
             }
             Err(failure) => failure,
@@ -301,7 +313,7 @@ impl Checks {
         // Without marks, a pattern could copy its own copies without end.
         if !is_final || topic.is_discovered {
             let outcome = failed(topic, Some(failure), silent);
-            topic.checks.echo.forget();
+            topic.checks.loop_guard.forget();
             return Some(outcome);
         }
         if !std::mem::replace(&mut self.has_warned, true) {
@@ -310,11 +322,11 @@ impl Checks {
                 format!("{why}; the copy continues without protection against replication loops");
             self.notices.push(Notice::Unusual(text));
         }
-        topic.checks.echo.handle_refusal(step);
+        topic.checks.loop_guard.handle_refusal(step);
         None
     }
 
-    fn handle_update(&mut self, now: Now, topic: &mut Topic, failure: Option<Failure>) {
+    fn handle_update(&mut self, now: Now, topic: &mut ProvisionedTopic, failure: Option<Failure>) {
         let error = failure.as_ref().and_then(refusal);
         let is_final = error.is_some_and(|it| it.is_bad_option() || it.code == NOT_UPDATABLE);
         let pause = self.plan.max_retry_interval;
@@ -328,14 +340,19 @@ impl Checks {
 }
 
 /// Resolves a start by time, one partition after the other. A time to come is waited for.
-fn poll_start(now: Now, topic: &Topic, records: &Records, next_round: Millis) -> Outcome {
-    let Some((row, time)) = records.unresolved(topic) else { return Outcome::Pass };
+fn poll_start(
+    now: Now,
+    topic: &ProvisionedTopic,
+    records: &ControlRecords,
+    next_round: Millis,
+) -> CheckOutcome {
+    let Some((row, time)) = records.unresolved(topic) else { return CheckOutcome::Pass };
     if time <= now.wall {
-        return Outcome::Ask(Step::FindStart(StartQuery::new(row, time)));
+        return CheckOutcome::Ask(ProvisionStep::FindStart(StartQuery::new(row, time)));
     }
     let left = Duration::from_millis((time.0 - now.wall.0).div_ceil(1000));
     let detail = format!("the copy of {} starts at {time}", topic.name.upstream);
-    Outcome::Wait(next_round.min(now.mono + left), reason::WAITING_START, detail)
+    CheckOutcome::Wait(next_round.min(now.mono + left), reason::WAITING_START, detail)
 }
 
 fn refusal(failure: &Failure) -> Option<ServerError> {
@@ -343,26 +360,76 @@ fn refusal(failure: &Failure) -> Option<ServerError> {
 }
 
 /// The failure of the topic's step, with the grant that it lacks.
-fn explain(topic: &Topic, failure: &Failure) -> String {
+fn explain(topic: &ProvisionedTopic, failure: &Failure) -> String {
     if !refusal(failure).is_some_and(ServerError::is_unauthorized) {
         return failure.to_string();
     }
     let (right, name) = match topic.step {
-        Step::Echo(step) => (Right::ReadTopic, topic.checks.echo.target(step, &topic.name)),
+        ProvisionStep::LoopGuard(step) => {
+            (Right::ReadTopic, topic.checks.loop_guard.target(step, &topic.name))
+        }
         step => (step.right(), topic.subject().clone()),
     };
     right.lacking(&name.stream, &name.topic)
 }
 
 /// Ends the round after a failure, or after an answer of another kind.
-fn failed(topic: &Topic, failure: Option<Failure>, silent: Reason) -> Outcome {
+fn failed(topic: &ProvisionedTopic, failure: Option<Failure>, silent: Reason) -> CheckOutcome {
     let Some(failure) = failure else {
-        return Outcome::Retry(reason::NOT_ACCEPTED, topic.describe("a reply of another kind"));
+        return CheckOutcome::Retry(
+            reason::NOT_ACCEPTED,
+            topic.describe("a reply of another kind"),
+        );
     };
     let reason = match refusal(&failure) {
         Some(error) if error.is_unauthorized() => reason::UNAUTHORIZED,
         Some(_) => reason::NOT_ACCEPTED,
         None => silent,
     };
-    Outcome::Retry(reason, topic.describe(explain(topic, &failure)))
+    CheckOutcome::Retry(reason, topic.describe(explain(topic, &failure)))
+}
+
+/// How many topics a finding describes. The log has a line for each.
+const MOST_NOTED_TOPICS: usize = 5;
+
+/// Notes on topics that need no action, such as a skipped copy. All topics with the same reason
+/// make one finding, however many there are.
+pub(super) struct TopicNotes {
+    reason: Reason,
+    texts: BTreeMap<TopicPlan, String>,
+    since: Now,
+}
+
+impl TopicNotes {
+    pub fn new(reason: Reason) -> TopicNotes {
+        TopicNotes { reason, texts: BTreeMap::new(), since: Now::default() }
+    }
+
+    pub fn has(&self, topic: &TopicPlan) -> bool {
+        self.texts.contains_key(topic)
+    }
+
+    /// Returns whether the text is new.
+    pub fn set(&mut self, now: Now, topic: &TopicPlan, text: &str) -> bool {
+        if self.texts.is_empty() {
+            self.since = now;
+        }
+        self.texts.insert(topic.clone(), text.to_owned()).is_none_or(|old| old != text)
+    }
+
+    /// Returns whether the topic had a text.
+    pub fn remove(&mut self, topic: &TopicPlan) -> bool {
+        self.texts.remove(topic).is_some()
+    }
+
+    pub fn finding(&self, source: &SourceKey) -> Option<SourceFinding> {
+        let mut texts: Vec<String> = self.texts.values().take(MOST_NOTED_TOPICS).cloned().collect();
+        let more = self.texts.len().saturating_sub(MOST_NOTED_TOPICS);
+        texts.extend((more > 0).then(|| format!("and {more} more topics, which the log names")));
+        (!texts.is_empty()).then(|| SourceFinding {
+            source: source.clone(),
+            topic: None,
+            condition: condition(self.reason, texts.join("; "), self.since),
+        })
+    }
 }

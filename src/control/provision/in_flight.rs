@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::topic::{Step, Topic};
+use super::topic::{ProvisionStep, ProvisionedTopic};
 use crate::config::TopicPlan;
 use crate::time::Millis;
 
@@ -15,7 +15,7 @@ const MAX_CREATED_PARTITIONS: u32 = 64;
 const MIN_PARTITIONS: u32 = 4;
 
 #[derive(Default)]
-pub(super) struct InFlight(BTreeMap<TopicPlan, TopicRequest>);
+pub(super) struct TopicRequests(BTreeMap<TopicPlan, TopicRequest>);
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct TopicRequest {
@@ -29,7 +29,7 @@ pub(super) struct TopicRequest {
     pub partitions: u32,
 }
 
-impl InFlight {
+impl TopicRequests {
     pub fn has(&self, topic: &TopicPlan) -> bool {
         self.0.contains_key(topic)
     }
@@ -48,15 +48,15 @@ impl InFlight {
     }
 
     /// The share of [`MAX_CREATED_PARTITIONS`] that the topic's step takes, if that much is free.
-    pub fn room_for(&self, topic: &Topic) -> Option<u32> {
+    pub fn room_for(&self, topic: &ProvisionedTopic) -> Option<u32> {
         let wanted = match topic.step {
-            Step::CreateTopic | Step::CreateUpstreamTopic => {
+            ProvisionStep::CreateTopic | ProvisionStep::CreateUpstreamTopic => {
                 let count = topic.upstream.as_ref().map_or(1, |info| info.partitions_count);
                 count.clamp(MIN_PARTITIONS, MAX_CREATED_PARTITIONS)
             }
             // Behind other changes, it could take effect later than the settle time after a lost
             // connection, and so be done twice.
-            Step::Grow { .. } => MAX_CREATED_PARTITIONS,
+            ProvisionStep::Grow { .. } => MAX_CREATED_PARTITIONS,
             _ => return Some(0),
         };
         let used: u32 = self.0.values().map(|request| request.partitions).sum();

@@ -1,4 +1,5 @@
-//! The provisioner's knowledge of one cluster: whether it answers, and its settle time.
+//! What the provisioner knows about one cluster: whether it answers, and for how long a request
+//! without a reply may still take effect there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, condition};
 use crate::time::{Millis, Now};
 
-pub(super) struct Link {
+pub(super) struct ClusterReachability {
     cluster: Arc<ClusterPlan>,
     /// The status reason for when the cluster does not answer.
     pub silent: Reason,
@@ -24,14 +25,21 @@ pub(super) struct Link {
     pub condition: Option<Condition>,
 }
 
-impl Link {
-    pub fn new(plan: &MirrorPlan, side: Side) -> Link {
+impl ClusterReachability {
+    pub fn new(plan: &MirrorPlan, side: Side) -> ClusterReachability {
         let (cluster, silent) = match side {
             Side::Upstream => (plan.from.clone(), reason::UPSTREAM_UNREACHABLE),
             Side::Downstream => (plan.to.clone(), reason::DESTINATION_UNREACHABLE),
         };
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        Link { cluster, silent, backoff, retry_at: Millis(0), several: None, condition: None }
+        ClusterReachability {
+            cluster,
+            silent,
+            backoff,
+            retry_at: Millis(0),
+            several: None,
+            condition: None,
+        }
     }
 
     /// How long a change may still take effect. Without a roster, the longer time applies.

@@ -15,11 +15,10 @@
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
 mod checks;
-mod echo;
 mod in_flight;
 mod link;
+mod loop_guard;
 pub(crate) mod mark;
-mod notes;
 mod option_sync;
 pub mod options;
 mod output;
@@ -28,6 +27,7 @@ mod records;
 mod round;
 mod sharing;
 mod start_time;
+pub(super) mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
@@ -37,16 +37,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use self::checks::Checks;
-use self::in_flight::{InFlight, TopicRequest};
+use self::in_flight::{TopicRequest, TopicRequests};
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
-pub(crate) use self::records::Records;
-use self::round::Rounds;
+pub(crate) use self::records::ControlRecords;
+use self::round::ProvisionRounds;
 pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
-use self::topic::{CLOCK_SLACK, Step, Topic};
-use super::discovery::{Changes, Destinations, Discovery, Listed, Listing};
+use self::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
+use super::discovery::{Destinations, Discovery, DiscoveryChanges, ListingResult, TopicListing};
 use super::placement::discovered_number;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
@@ -56,7 +56,7 @@ use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::mirror::history::deleted;
+use crate::shard::mirror::history::describe_deleted;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
@@ -72,18 +72,18 @@ pub struct Provisioner {
     plan: MirrorPlan,
     /// The topics by index: those of the plan, then the discovered ones.
     names: Vec<TopicPlan>,
-    topics: BTreeMap<TopicPlan, Topic>,
+    topics: BTreeMap<TopicPlan, ProvisionedTopic>,
     discovery: Option<Discovery>,
     /// The discovered topics whose first round has not ended.
     fresh: VecDeque<TopicPlan>,
     /// The discovered topics that upstream has deleted, by index.
     deleted: BTreeMap<usize, Condition>,
-    rounds: Rounds,
+    rounds: ProvisionRounds,
     /// The due topics with their due times, the oldest last. One scan serves many requests.
     due: Vec<(Millis, TopicPlan)>,
     /// The topics without feeds that upstream has not answered for yet.
     unseen: VecDeque<TopicPlan>,
-    in_flight: InFlight,
+    in_flight: TopicRequests,
     /// Set while the operator has paused the source.
     paused: Option<Condition>,
 }
@@ -117,7 +117,7 @@ impl Provisioner {
         control: &ControlState,
         seed: u64,
     ) -> Provisioner {
-        let records = Records::new(control, saved, plan.initial_offset, options.start_time);
+        let records = ControlRecords::new(control, saved, plan.initial_offset, options.start_time);
         let mut provisioner = Provisioner {
             plan: MirrorPlan { topics: Vec::new(), ..MirrorPlan::clone(&plan) },
             names: Vec::new(),
@@ -125,10 +125,10 @@ impl Provisioner {
             discovery: None,
             fresh: VecDeque::new(),
             deleted: BTreeMap::new(),
-            rounds: Rounds::new(plan.clone(), records, seed),
+            rounds: ProvisionRounds::new(plan.clone(), records, seed),
             due: Vec::new(),
             unseen: VecDeque::new(),
-            in_flight: InFlight::default(),
+            in_flight: TopicRequests::default(),
             paused: None,
         };
         provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
@@ -153,7 +153,7 @@ impl Provisioner {
     }
 
     /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
-    pub(crate) fn poll_listing(&mut self, now: Now) -> Option<Listing> {
+    pub(crate) fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
         self.active_discovery()?.poll_listing(now)
     }
 
@@ -169,7 +169,7 @@ impl Provisioner {
     pub(crate) fn handle_listed(
         &mut self,
         now: Now,
-        listed: Listed,
+        listed: ListingResult,
         destinations: &mut Destinations,
     ) -> Option<Vec<(usize, bool)>> {
         let discovery = self.discovery.as_mut()?;
@@ -179,7 +179,7 @@ impl Provisioner {
             self.rounds.links[Side::Upstream as usize].several = None;
             return None;
         };
-        let Changes { added, deleted: changed, seen } = changes;
+        let DiscoveryChanges { added, deleted: changed, seen } = changes;
         self.add_topics(now, &added, &[], true);
         if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {
             // A topic that is newer than all of these is a new one, however upstream's clock lags.
@@ -191,7 +191,7 @@ impl Provisioner {
             let Some(index) = self.topics.get(&name).map(|topic| topic.index) else { continue };
             indexes.push((index, is_deleted));
             if is_deleted {
-                let detail = deleted(&name.upstream);
+                let detail = describe_deleted(&name.upstream);
                 let text = format!("{detail}; the destination keeps {}", name.downstream);
                 self.rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
                 self.deleted.insert(index, condition(reason::UPSTREAM_DELETED, detail, now));
@@ -209,7 +209,7 @@ impl Provisioner {
         let backoff = Backoff::new(self.plan.retry_interval, self.plan.max_retry_interval);
         let mut new = BTreeMap::new();
         for name in names {
-            let topic = Topic::new(name.clone(), self.names.len(), backoff.clone(), now);
+            let topic = ProvisionedTopic::new(name.clone(), self.names.len(), backoff.clone(), now);
             new.insert(name.clone(), topic);
             self.names.push(name.clone());
         }
@@ -294,7 +294,7 @@ impl Provisioner {
     /// The time up to which every partition of the running topics has a feed.
     pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
         let is_running =
-            |topic: &&Topic| topic.condition.status == Status::Running && !topic.is_held;
+            |topic: &&ProvisionedTopic| topic.condition.status == Status::Running && !topic.is_held;
         self.topics.values().filter(is_running).filter_map(|topic| topic.found_at).min()
     }
 
@@ -310,7 +310,7 @@ impl Provisioner {
     }
 
     /// What the control file holds. It must be saved before the next request to the destination.
-    pub(crate) fn records(&mut self) -> &mut Records {
+    pub(crate) fn records(&mut self) -> &mut ControlRecords {
         &mut self.rounds.records
     }
 
@@ -335,15 +335,12 @@ impl Provisioner {
     }
 
     /// What the feeds of a topic have been told for good. A feed that starts later needs it too.
-    pub(crate) fn standing_events(
-        &self,
-        topic: usize,
-    ) -> impl Iterator<Item = MirrorEvent> + use<> {
+    pub(crate) fn lasting_events(&self, topic: usize) -> impl Iterator<Item = MirrorEvent> + use<> {
         let condition = &self.topics[&self.names[topic]].condition;
-        let echo = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
+        let loop_detail = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
         let deleted =
             self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
-        echo.map(MirrorEvent::Echo).into_iter().chain(deleted)
+        loop_detail.map(MirrorEvent::LoopDetected).into_iter().chain(deleted)
     }
 
     /// Looks for a topic or its new partitions now, because another member has found them.
@@ -384,7 +381,7 @@ impl Provisioner {
             topic,
             condition: condition.clone(),
         };
-        let is_reported = |topic: &&Topic| match self.paused {
+        let is_reported = |topic: &&ProvisionedTopic| match self.paused {
             _ if topic.is_held => false,
             // A paused topic that has feeds is reported by them.
             Some(_) => topic.added.is_empty(),
@@ -421,7 +418,7 @@ impl Provisioner {
             (true, None) => self.paused = Some(condition(reason::PAUSED, String::new(), now)),
             (false, Some(_)) => {
                 self.paused = None;
-                self.look_again(now, |step| step != Step::Ended);
+                self.look_again(now, |step| step != ProvisionStep::Ended);
             }
             _ => {}
         }
@@ -444,7 +441,7 @@ impl Provisioner {
     }
 
     /// Starts a new round for these topics, except those with a request in flight.
-    fn look_again(&mut self, now: Now, of: impl Fn(Step) -> bool) {
+    fn look_again(&mut self, now: Now, of: impl Fn(ProvisionStep) -> bool) {
         for topic in self.topics.values_mut() {
             if !self.in_flight.has(&topic.name) && of(topic.step) {
                 topic.begin_again(now.mono);
@@ -469,13 +466,13 @@ impl Provisioner {
         let Some((topic, is_busy)) = self.topic(topic) else { return };
         topic.ensuring.push(feed);
         if !is_busy {
-            topic.go(Step::FindUpstream, now.mono);
+            topic.go(ProvisionStep::FindUpstream, now.mono);
         }
     }
 
     /// The topic at this index, and whether a request or a change of it is under way.
     /// Such a round ends in a lookup of the destination anyway.
-    fn topic(&mut self, index: usize) -> Option<(&mut Topic, bool)> {
+    fn topic(&mut self, index: usize) -> Option<(&mut ProvisionedTopic, bool)> {
         let topic = self.topics.get_mut(self.names.get(index)?)?;
         let is_busy = self.in_flight.has(&topic.name) || topic.step.changes_something();
         Some((topic, is_busy))
@@ -501,7 +498,7 @@ impl Provisioner {
         let topic = &self.topics[topic];
         let Reply::Topic(found) = reply else { return false };
         let count = found.as_ref().map_or(0, |info| info.partitions_count);
-        topic.step == Step::FindDownstream && topic.added.range(count..).count() > 0
+        topic.step == ProvisionStep::FindDownstream && topic.added.range(count..).count() > 0
     }
 
     /// Records the topic index and partition of each feed that has copied messages.
@@ -530,7 +527,7 @@ impl Provisioner {
             topic.create_at = topic.create_at + round;
         }
         if !is_busy {
-            topic.go(Step::FindUpstream, topic.create_at);
+            topic.go(ProvisionStep::FindUpstream, topic.create_at);
         }
     }
 
@@ -555,8 +552,8 @@ impl Provisioner {
     }
 
     /// When the topic's next request may be made.
-    fn ready_at(&self, topic: &Topic) -> Millis {
-        if topic.step == Step::Ended || topic.is_held || self.in_flight.has(&topic.name) {
+    fn ready_at(&self, topic: &ProvisionedTopic) -> Millis {
+        if topic.step == ProvisionStep::Ended || topic.is_held || self.in_flight.has(&topic.name) {
             return NEVER;
         }
         topic.due.max(topic.quiet_until).max(self.rounds.link(topic.step.side()).retry_at)
@@ -571,7 +568,7 @@ impl Provisioner {
         let unseen = self.unseen.iter().find(is_idle).map(|key| &self.topics[key]);
         // The first message does not move while the source is paused.
         let may_wait = self.paused.is_some() && self.rounds.records.starts_at_earliest();
-        let unseen = unseen.filter(|topic| topic.step == Step::FindUpstream && !may_wait);
+        let unseen = unseen.filter(|topic| topic.step == ProvisionStep::FindUpstream && !may_wait);
         if let Some(topic) = unseen.filter(|topic| self.ready_at(topic) <= now) {
             let request = TopicRequest { is_first_sight: true, ..TopicRequest::default() };
             return Ok((topic.name.clone(), request));
@@ -608,9 +605,9 @@ impl Provisioner {
 
     fn ask(&mut self, key: TopicPlan, request: TopicRequest) -> NextCall {
         let topic = self.topics.get_mut(&key).expect("a topic of this source");
-        if topic.step == Step::CreateTopic && self.rounds.catalogue.is_none() {
+        if topic.step == ProvisionStep::CreateTopic && self.rounds.catalogue.is_none() {
             // Another topic has lost the connection since the options were asked for.
-            topic.step = Step::AskOptions;
+            topic.step = ProvisionStep::AskOptions;
         }
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.
@@ -642,7 +639,7 @@ impl Provisioner {
         else {
             return;
         };
-        let is_upstream = topic.step == Step::FindUpstream;
+        let is_upstream = topic.step == ProvisionStep::FindUpstream;
         let place = self.unseen.iter().position(|unseen| is_upstream && unseen == key);
         let unseen = place.and_then(|place| self.unseen.remove(place));
         // A topic whose lookup fails waits behind the others.

@@ -14,12 +14,12 @@ use crate::time::Millis;
 /// The differences of one topic, by key.
 #[derive(Default)]
 pub(super) struct OptionSync {
-    known: BTreeMap<&'static str, Tracked>,
+    known: BTreeMap<&'static str, TrackedDifference>,
     /// The option that is being updated.
     current: &'static str,
 }
 
-struct Tracked {
+struct TrackedDifference {
     difference: Difference,
     /// See [`Difference::may_follow`].
     may_follow: bool,
@@ -36,7 +36,8 @@ impl OptionSync {
             let known = before.remove(difference.key).filter(|it| it.difference == difference);
             let due = if difference.lowers_a_limit() { now + plan.reset_grace } else { now };
             let may_follow = difference.may_follow(plan);
-            let tracked = known.unwrap_or(Tracked { difference, may_follow, due, outcome: None });
+            let tracked =
+                known.unwrap_or(TrackedDifference { difference, may_follow, due, outcome: None });
             self.known.insert(tracked.difference.key, tracked);
         }
     }
@@ -67,17 +68,18 @@ impl OptionSync {
     /// The differences that remain, each with its cause, or an empty string. `off` says why no
     /// update is sent, if none is.
     pub fn describe(&self, off: Option<&str>) -> String {
-        let describe = |Tracked { difference, may_follow, outcome, .. }: &Tracked| {
-            let why = match (outcome, off) {
-                _ if !difference.is_updatable() => "it is fixed when a topic is created",
-                (_, Some(why)) => why,
-                _ if !may_follow => "a lower limit could delete other writers' messages",
-                (Some(Ok(())), _) => return None,
-                (Some(Err(why)), _) => why.as_str(),
-                (None, _) => "a lower limit is applied after reset_grace",
+        let describe =
+            |TrackedDifference { difference, may_follow, outcome, .. }: &TrackedDifference| {
+                let why = match (outcome, off) {
+                    _ if !difference.is_updatable() => "it is fixed when a topic is created",
+                    (_, Some(why)) => why,
+                    _ if !may_follow => "a lower limit could delete other writers' messages",
+                    (Some(Ok(())), _) => return None,
+                    (Some(Err(why)), _) => why.as_str(),
+                    (None, _) => "a lower limit is applied after reset_grace",
+                };
+                Some(format!("{difference} ({why})"))
             };
-            Some(format!("{difference} ({why})"))
-        };
         self.known.values().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 }

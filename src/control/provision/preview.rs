@@ -1,10 +1,11 @@
-//! Where a daemon that starts now would begin each partition, by the provisioner's own rules.
+//! Predicts the offset at which each partition would start if the daemon were started now. It
+//! applies the provisioner's own rules, and changes nothing.
 
 use std::collections::BTreeMap;
 
-use super::records::Records;
+use super::records::ControlRecords;
 use super::start_time::micros;
-use super::topic::Topic;
+use super::topic::ProvisionedTopic;
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
@@ -20,7 +21,7 @@ pub(crate) enum Start {
 }
 
 pub(crate) struct Preview {
-    records: Records,
+    records: ControlRecords,
     backoff: Backoff,
     start_time: Option<UnixMicros>,
 }
@@ -33,7 +34,7 @@ impl Preview {
         control: &ControlState,
     ) -> Preview {
         Preview {
-            records: Records::new(control, saved, plan.initial_offset, options.start_time),
+            records: ControlRecords::new(control, saved, plan.initial_offset, options.start_time),
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
             start_time: options.start_time.map(micros),
         }
@@ -48,7 +49,7 @@ impl Preview {
         info: &TopicInfo,
     ) -> BTreeMap<u32, Start> {
         let (records, now) = (&mut self.records, Now::default());
-        let mut topic = Topic::new(name.clone(), 0, self.backoff.clone(), now);
+        let mut topic = ProvisionedTopic::new(name.clone(), 0, self.backoff.clone(), now);
         entries.iter().for_each(|entry| topic.resume(entry));
         records.start_of(name).into_iter().for_each(|start| topic.recall(start));
         let first_listing = records.first_listing().filter(|_| is_discovered);

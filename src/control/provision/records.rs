@@ -4,18 +4,18 @@
 use std::collections::BTreeSet;
 
 use super::start_time::micros;
-use super::topic::{Step, Topic};
+use super::topic::{ProvisionStep, ProvisionedTopic};
 use crate::batch::TopicName;
 use crate::config::{InitialOffset, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::shard::mirror::event::{MirrorEvent, Start};
+use crate::shard::mirror::event::{FixedStart, MirrorEvent};
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
-pub(crate) struct Records {
+pub(crate) struct ControlRecords {
     state: ControlState,
     initial: InitialOffset,
     /// `initial_offset` as a time, in place of `initial`.
@@ -31,7 +31,7 @@ pub(crate) struct Records {
     is_recovery: bool,
 }
 
-impl Records {
+impl ControlRecords {
     /// `entries` are the source's newest positions. A start that followed from another
     /// `initial_offset` is fixed again, because the operator has changed it.
     pub(super) fn new(
@@ -39,7 +39,7 @@ impl Records {
         entries: &[FeedState],
         initial: InitialOffset,
         start_time: Option<Timestamp>,
-    ) -> Records {
+    ) -> ControlRecords {
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial, start_time);
         for start in
@@ -53,7 +53,7 @@ impl Records {
         let was_destination =
             |it: &FeedState| saved.contains(&(it.upstream_created_at, it.upstream.clone()));
         let destinations = file.destinations_with(entries).into_iter();
-        Records {
+        ControlRecords {
             is_unsaved: state != *file,
             has_leftovers: false,
             destinations: destinations.map(|(created_at, name)| (name, created_at)).collect(),
@@ -71,7 +71,7 @@ impl Records {
     }
 
     /// In a recovery, has every partition without a position start at its first message.
-    pub(super) fn check_recovery(&mut self, topic: &mut Topic, created_at: u64) {
+    pub(super) fn check_recovery(&mut self, topic: &mut ProvisionedTopic, created_at: u64) {
         self.is_recovery |= self.destinations.contains(&(topic.name.upstream.clone(), created_at));
         if self.is_recovery && topic.first_count() > 0 {
             topic.start_at_earliest();
@@ -144,7 +144,7 @@ impl Records {
     ) -> Option<MirrorEvent> {
         let start = start.and_then(|start| {
             let offset = *start.offsets.get(&partition)?;
-            Some(Start {
+            Some(FixedStart {
                 created_at: start.found?.0,
                 offset,
                 seen_at: start.seen_at,
@@ -181,7 +181,12 @@ impl Records {
     }
 
     /// Fixes the start of each partition that has neither a feed nor a start.
-    pub(super) fn handle_found(&mut self, topic: &Topic, info: &TopicInfo, now: UnixMicros) {
+    pub(super) fn handle_found(
+        &mut self,
+        topic: &ProvisionedTopic,
+        info: &TopicInfo,
+        now: UnixMicros,
+    ) {
         let (known, first_count) = (self.start_of(&topic.name), topic.first_count());
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(id));
         let rows = info.partitions.iter();
@@ -211,7 +216,7 @@ impl Records {
     /// The next partition whose start has to be found by this time.
     pub(super) fn unresolved<'a>(
         &self,
-        topic: &'a Topic,
+        topic: &'a ProvisionedTopic,
     ) -> Option<(&'a PartitionInfo, UnixMicros)> {
         let (time, known) = (micros(self.start_time?), self.start_of(&topic.name));
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(&id));
@@ -220,7 +225,12 @@ impl Records {
     }
 
     /// Records the first offset to copy of these partitions of the topic's latest lookup.
-    pub(super) fn fix_starts(&mut self, topic: &Topic, offsets: &[(u32, u64)], now: UnixMicros) {
+    pub(super) fn fix_starts(
+        &mut self,
+        topic: &ProvisionedTopic,
+        offsets: &[(u32, u64)],
+        now: UnixMicros,
+    ) {
         let start = self.start_mut(&topic.name, now);
         start.found = topic.upstream.as_ref().map(|info| (info.created_at, topic.first_count()));
         // The messages below a start must be older than `seen_at`, or they show a purge.
@@ -245,9 +255,9 @@ impl Records {
     }
 
     /// Records the stop of a whole topic, or its end.
-    pub(super) fn handle_topic(&mut self, topic: &Topic) {
+    pub(super) fn handle_topic(&mut self, topic: &ProvisionedTopic) {
         let key = (pair(&topic.name), None);
-        if topic.step == Step::Ended {
+        if topic.step == ProvisionStep::Ended {
             self.stop(key, &topic.condition, None, (0, 0));
         } else if topic.condition.status == Status::Running {
             self.is_unsaved |= self.state.stops.remove(&key).is_some();

@@ -1,13 +1,14 @@
-//! Decides the next step of a topic's round from the answer to its current step.
+//! Decides the next step of a topic's *round* from the reply to its current step. A round looks up
+//! the topic on both clusters and creates what is missing, and is repeated periodically.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::checks::{Checks, Outcome};
-use super::link::Link;
-use super::records::Records;
+use super::checks::{CheckOutcome, Checks};
+use super::link::ClusterReachability;
+use super::records::ControlRecords;
 use super::sharing::Sharing;
-use super::topic::{Step, Topic};
+use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
@@ -15,21 +16,21 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::mirror::history::reversed;
+use crate::shard::mirror::history::describe_reversed;
 use crate::status::reason::{self, Reason};
 use crate::time::Now;
 
 /// The state that the rounds of all topics share.
-pub(super) struct Rounds {
+pub(super) struct ProvisionRounds {
     plan: Arc<MirrorPlan>,
     rng: fastrand::Rng,
     /// Indexed by [`Side`].
-    pub links: [Link; 2],
+    pub links: [ClusterReachability; 2],
     /// The topic options that the destination supports, once queried.
     pub catalogue: Option<BTreeSet<String>>,
     logged_options: BTreeSet<String>,
     pub outputs: Vec<Output>,
-    pub records: Records,
+    pub records: ControlRecords,
     /// `None` behind the released interface, which has no requests for them.
     pub checks: Option<Checks>,
     /// `None` unless other daemons provision the source too.
@@ -38,12 +39,13 @@ pub(super) struct Rounds {
     pub events: Vec<((usize, u32), MirrorEvent)>,
 }
 
-impl Rounds {
-    pub fn new(plan: Arc<MirrorPlan>, records: Records, seed: u64) -> Rounds {
-        let links = [Side::Upstream, Side::Downstream].map(|side| Link::new(&plan, side));
+impl ProvisionRounds {
+    pub fn new(plan: Arc<MirrorPlan>, records: ControlRecords, seed: u64) -> ProvisionRounds {
+        let links =
+            [Side::Upstream, Side::Downstream].map(|side| ClusterReachability::new(&plan, side));
         let (catalogue, logged_options, outputs, checks, sharing, events) = Default::default();
         let rng = fastrand::Rng::with_seed(seed);
-        Rounds {
+        ProvisionRounds {
             plan,
             rng,
             links,
@@ -57,7 +59,7 @@ impl Rounds {
         }
     }
 
-    pub fn link(&self, side: Side) -> &Link {
+    pub fn link(&self, side: Side) -> &ClusterReachability {
         &self.links[side as usize]
     }
 
@@ -70,7 +72,7 @@ impl Rounds {
     pub fn handle_answer(
         &mut self,
         now: Now,
-        topic: &mut Topic,
+        topic: &mut ProvisionedTopic,
         is_roster: bool,
         answer: Result<Answer, CallError>,
     ) {
@@ -113,15 +115,21 @@ impl Rounds {
         }
     }
 
-    fn replied(&mut self, now: Now, topic: &mut Topic, reply: Reply) {
+    fn replied(&mut self, now: Now, topic: &mut ProvisionedTopic, reply: Reply) {
         match (topic.step, reply) {
-            (Step::FindUpstream, Reply::Topic(Some(info))) => self.upstream(now, topic, &info),
-            (Step::FindUpstream, Reply::Topic(None)) => self.upstream_missing(now, topic),
-            (Step::FindDownstream, Reply::Topic(Some(info))) => self.downstream(now, topic, &info),
-            (Step::FindDownstream, Reply::Topic(None)) => self.downstream_missing(now, topic),
-            (Step::AskOptions, Reply::Options(options)) => {
+            (ProvisionStep::FindUpstream, Reply::Topic(Some(info))) => {
+                self.upstream(now, topic, &info)
+            }
+            (ProvisionStep::FindUpstream, Reply::Topic(None)) => self.upstream_missing(now, topic),
+            (ProvisionStep::FindDownstream, Reply::Topic(Some(info))) => {
+                self.downstream(now, topic, &info)
+            }
+            (ProvisionStep::FindDownstream, Reply::Topic(None)) => {
+                self.downstream_missing(now, topic)
+            }
+            (ProvisionStep::AskOptions, Reply::Options(options)) => {
                 self.catalogue = Some(options.into_iter().map(|option| option.key).collect());
-                topic.go(Step::CreateStream, now.mono);
+                topic.go(ProvisionStep::CreateStream, now.mono);
             }
             (step, _) if step.changes_something() => self.changed(now, topic),
             _ => {
@@ -132,13 +140,13 @@ impl Rounds {
     }
 
     /// A creation or growth is done, by this request or by an earlier one.
-    fn changed(&mut self, now: Now, topic: &mut Topic) {
-        if matches!(topic.step, Step::Grow { .. }) {
+    fn changed(&mut self, now: Now, topic: &mut ProvisionedTopic) {
+        if matches!(topic.step, ProvisionStep::Grow { .. }) {
             topic.grow_at = now.mono + self.link(Side::Downstream).settle();
         }
         let next = match topic.step {
-            Step::CreateUpstreamStream => Step::CreateUpstreamTopic,
-            Step::CreateStream => Step::CreateTopic,
+            ProvisionStep::CreateUpstreamStream => ProvisionStep::CreateUpstreamTopic,
+            ProvisionStep::CreateStream => ProvisionStep::CreateTopic,
             step => {
                 topic.changed = true;
                 self.log_change(topic);
@@ -146,11 +154,11 @@ impl Rounds {
             }
         };
         // A new copy keeps its turn, so that its mark follows at once.
-        let is_unmarked = topic.step == Step::CreateTopic && self.checks.is_some();
+        let is_unmarked = topic.step == ProvisionStep::CreateTopic && self.checks.is_some();
         topic.go(next, if is_unmarked { topic.due } else { now.mono });
     }
 
-    fn upstream(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+    fn upstream(&mut self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         if let Some(seen_at) = self.records.take_replaced(&topic.name, info.created_at)
             && topic.added.is_empty()
         {
@@ -169,30 +177,31 @@ impl Rounds {
     }
 
     /// Runs the checks that follow a lookup.
-    fn check(&mut self, now: Now, topic: &mut Topic) {
+    fn check(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let outcome = self.checks.as_mut().map(|it| it.poll(now, topic, &mut self.records));
-        self.follow(now, topic, outcome.unwrap_or(Outcome::Pass));
+        self.follow(now, topic, outcome.unwrap_or(CheckOutcome::Pass));
     }
 
-    fn follow(&mut self, now: Now, topic: &mut Topic, outcome: Outcome) {
+    fn follow(&mut self, now: Now, topic: &mut ProvisionedTopic, outcome: CheckOutcome) {
         match outcome {
-            Outcome::Ask(step) => topic.step = step,
-            Outcome::Pass => match topic.destination.take() {
+            CheckOutcome::Ask(step) => topic.step = step,
+            CheckOutcome::Pass => match topic.destination.take() {
                 Some((info, is_old)) => self.supply(now, topic, &info, is_old),
                 None => {
                     self.share_start(&topic.name);
-                    topic.go(Step::FindDownstream, now.mono);
+                    topic.go(ProvisionStep::FindDownstream, now.mono);
                 }
             },
-            Outcome::Wait(until, reason, detail) => {
+            CheckOutcome::Wait(until, reason, detail) => {
                 self.answer_feeds(topic, Err(&detail));
                 topic.backoff.reset();
-                topic.go(Step::FindUpstream, until);
+                topic.go(ProvisionStep::FindUpstream, until);
                 topic.condition.update(reason, detail, now);
             }
-            Outcome::Retry(reason, detail) => self.retry(now, topic, reason, detail),
-            Outcome::Echo(detail) => {
-                let stop = |id: &u32| ((topic.index, *id), MirrorEvent::Echo(detail.clone()));
+            CheckOutcome::Retry(reason, detail) => self.retry(now, topic, reason, detail),
+            CheckOutcome::Echo(detail) => {
+                let stop =
+                    |id: &u32| ((topic.index, *id), MirrorEvent::LoopDetected(detail.clone()));
                 self.events.extend(topic.added.iter().map(stop));
                 self.answer_feeds(topic, Err(&detail));
                 topic.end(reason::ECHO, detail, now);
@@ -204,7 +213,7 @@ impl Rounds {
         self.sharing.iter_mut().for_each(|sharing| sharing.fixed.push(name.clone()));
     }
 
-    fn upstream_missing(&mut self, now: Now, topic: &mut Topic) {
+    fn upstream_missing(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
         self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
@@ -220,7 +229,7 @@ impl Rounds {
             // A discovered topic is missing only because somebody has deleted it.
             _ if topic.is_discovered => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
             OnMissingUpstream::Create if is_new && !created => {
-                topic.go(Step::CreateUpstreamStream, now.mono);
+                topic.go(ProvisionStep::CreateUpstreamStream, now.mono);
             }
             OnMissingUpstream::Fail if is_new => topic.end(reason::MISSING_UPSTREAM, detail, now),
             _ => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
@@ -228,10 +237,15 @@ impl Rounds {
     }
 
     /// Decides whether an absent destination is created, awaited or reported as lost.
-    fn downstream_missing(&mut self, now: Now, topic: &mut Topic) {
+    fn downstream_missing(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let detail = format!("destination topic {} does not exist", topic.name.downstream);
         if topic.is_reversed() {
-            return self.retry(now, topic, reason::REVERSED, reversed(&topic.name.upstream));
+            return self.retry(
+                now,
+                topic,
+                reason::REVERSED,
+                describe_reversed(&topic.name.upstream),
+            );
         }
         if topic.changed {
             let detail = format!("{detail} right after it was created");
@@ -255,18 +269,21 @@ impl Rounds {
                 self.outputs.push(Output::Release { topic: topic.index });
                 topic.create_at = now.mono + self.plan.max_retry_interval;
             }
-            topic.go(Step::FindUpstream, topic.create_at);
+            topic.go(ProvisionStep::FindUpstream, topic.create_at);
             let detail = format!("{detail}; waiting for the sends in flight to that topic to end");
             topic.condition.update(reason::WAITING_DESTINATION, detail, now);
         } else if self.plan.auto_create {
             let is_known = self.catalogue.is_some();
-            topic.go(if is_known { Step::CreateStream } else { Step::AskOptions }, now.mono);
+            topic.go(
+                if is_known { ProvisionStep::CreateStream } else { ProvisionStep::AskOptions },
+                now.mono,
+            );
         } else {
             self.retry(now, topic, reason::WAITING_DESTINATION, detail);
         }
     }
 
-    fn downstream(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo) {
+    fn downstream(&mut self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         let name = topic.name.downstream.clone();
         let is_old = std::mem::take(&mut topic.changed) || now.mono < topic.grow_at;
         topic.released.clear();
@@ -278,7 +295,12 @@ impl Rounds {
             return topic.end(reason::ONTO_ITSELF, detail, now);
         }
         if topic.is_reversed() {
-            return self.retry(now, topic, reason::REVERSED, reversed(&topic.name.upstream));
+            return self.retry(
+                now,
+                topic,
+                reason::REVERSED,
+                describe_reversed(&topic.name.upstream),
+            );
         }
         let fails_on_loss = self.plan.on_destination_lost == OnDestinationLost::Fail;
         if topic.is_another(info.created_at) {
@@ -318,7 +340,7 @@ impl Rounds {
     }
 
     /// Starts the feeds, once the destination has enough partitions.
-    fn supply(&mut self, now: Now, topic: &mut Topic, info: &TopicInfo, is_old: bool) {
+    fn supply(&mut self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo, is_old: bool) {
         let name = topic.name.downstream.clone();
         let is_balanced = self.plan.partitions == Partitions::Balanced;
         let wanted = topic.upstream.as_ref().map_or(0, |info| info.partitions_count);
@@ -334,7 +356,7 @@ impl Rounds {
         } else if is_old || !self.may_grow(now, &topic.name) {
             self.retry(now, topic, reason::WAITING_DESTINATION, detail);
         } else {
-            topic.go(Step::Grow { add: wanted - have }, now.mono);
+            topic.go(ProvisionStep::Grow { add: wanted - have }, now.mono);
         }
     }
 
@@ -344,7 +366,7 @@ impl Rounds {
     }
 
     /// Both topics exist. Adds feeds for the first `partitions` partitions and ends the round.
-    fn found(&mut self, now: Now, topic: &mut Topic, created_at: u64, partitions: u32) {
+    fn found(&mut self, now: Now, topic: &mut ProvisionedTopic, created_at: u64, partitions: u32) {
         let upstream_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
         for partition in 0..partitions {
             if topic.added.insert(partition) {
@@ -355,11 +377,11 @@ impl Rounds {
         topic.downstream_created_at = created_at;
         topic.found_at = Some(now.wall);
         topic.backoff.reset();
-        topic.go(Step::FindUpstream, now.mono + self.plan.discovery_interval);
+        topic.go(ProvisionStep::FindUpstream, now.mono + self.plan.discovery_interval);
         topic.condition.update(reason::RUNNING, String::new(), now);
     }
 
-    fn refused(&mut self, now: Now, topic: &mut Topic, error: ServerError) {
+    fn refused(&mut self, now: Now, topic: &mut ProvisionedTopic, error: ServerError) {
         let is_change = topic.step.changes_something();
         if is_change && (error.is_exists() || error.is_already_applied()) {
             return self.changed(now, topic);
@@ -369,7 +391,7 @@ impl Rounds {
             topic.is_stream_denied = true;
             return self.changed(now, topic);
         }
-        if topic.step == Step::AskOptions && error.is_unsupported() {
+        if topic.step == ProvisionStep::AskOptions && error.is_unsupported() {
             return self.replied(now, topic, Reply::Options(Vec::new()));
         }
         let lacks_stream = topic.is_stream_denied && is_change && error.is_not_found();
@@ -390,7 +412,7 @@ impl Rounds {
     }
 
     /// The outcome of a change is unknown, so the settle time passes before the lookup.
-    fn unknown(&mut self, now: Now, topic: &mut Topic, reason: Reason, detail: String) {
+    fn unknown(&mut self, now: Now, topic: &mut ProvisionedTopic, reason: Reason, detail: String) {
         if topic.step.changes_something() {
             topic.quiet_until = now.mono + self.link(topic.step.side()).settle();
             topic.grow_at = topic.quiet_until;
@@ -399,15 +421,15 @@ impl Rounds {
     }
 
     /// The round has failed. It starts again from the lookups after a back-off.
-    fn retry(&mut self, now: Now, topic: &mut Topic, reason: Reason, detail: String) {
+    fn retry(&mut self, now: Now, topic: &mut ProvisionedTopic, reason: Reason, detail: String) {
         self.answer_feeds(topic, Err(&detail));
         topic.changed = false;
         let due = now.mono + topic.backoff.failed(&mut self.rng);
-        topic.go(Step::FindUpstream, due);
+        topic.go(ProvisionStep::FindUpstream, due);
         topic.condition.update(reason, detail, now);
     }
 
-    fn unreachable(&mut self, now: Now, topic: &mut Topic, error: &ConnFailure) {
+    fn unreachable(&mut self, now: Now, topic: &mut ProvisionedTopic, error: &ConnFailure) {
         let side = topic.step.side();
         self.links[side as usize].handle_unreachable(now, error, &mut self.rng);
         if side == Side::Downstream {
@@ -419,19 +441,19 @@ impl Rounds {
     }
 
     /// Answers the feeds that have requested the destination.
-    fn answer_feeds(&mut self, topic: &mut Topic, result: Result<u64, &str>) {
+    fn answer_feeds(&mut self, topic: &mut ProvisionedTopic, result: Result<u64, &str>) {
         let ready = |feed| Output::Ready { feed, result: result.map_err(str::to_owned) };
         self.outputs.extend(topic.ensuring.drain(..).map(ready));
     }
 
-    fn log_change(&mut self, topic: &Topic) {
+    fn log_change(&mut self, topic: &ProvisionedTopic) {
         let TopicPlan { upstream, downstream } = &topic.name;
         let notice = match topic.step {
-            Step::CreateUpstreamTopic => Notice::Unusual(format!(
+            ProvisionStep::CreateUpstreamTopic => Notice::Unusual(format!(
                 "upstream topic {upstream} was missing and is created with one partition \
                  (on_missing_upstream = \"create\")"
             )),
-            Step::Grow { add } => {
+            ProvisionStep::Grow { add } => {
                 Notice::Done(format!("destination topic {downstream} is grown by {add} partitions"))
             }
             _ => {
@@ -442,7 +464,7 @@ impl Rounds {
             }
         };
         self.outputs.push(Output::Notice(notice));
-        let (Step::CreateTopic, Some(info), Some(known)) =
+        let (ProvisionStep::CreateTopic, Some(info), Some(known)) =
             (topic.step, &topic.upstream, &self.catalogue)
         else {
             return;

@@ -1,7 +1,7 @@
-//! What a provisioner must mind when the other members of a group run one for the same source.
+//! The rules for a provisioner whose source is shared by a group, in which every member runs one.
 //!
-//! Every request but one may be made by several members. Adding partitions is not idempotent, so it
-//! is left to the owner of the topic's partition 0.
+//! Several members may safely send the same request, with one exception. Adding partitions is not
+//! idempotent, so only the owner of the topic's partition 0 does it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

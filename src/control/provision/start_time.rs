@@ -1,7 +1,8 @@
 //! Turns an `initial_offset` that is a time into the start of each partition.
 //!
-//! A starting server answers polls with no message, which would pass for "none since that time" and
-//! skip the whole log. A partition that counts messages must therefore first show its oldest one.
+//! A server that is starting returns no message to any poll. That would look like "no message since
+//! that time", and the whole log would be skipped. A partition whose message count is above 0 must
+//! therefore first return its oldest message.
 
 use crate::iggy_wire::PartitionInfo;
 use crate::time::{Timestamp, UnixMicros};
@@ -17,7 +18,7 @@ pub(super) struct StartQuery {
     is_probe: bool,
 }
 
-pub(super) enum Progress {
+pub(super) enum StartTimeProgress {
     Ask(StartQuery),
     Found(u64),
     /// The log has shown no message although it counts some.
@@ -40,11 +41,11 @@ impl StartQuery {
         if self.is_probe { UnixMicros(1) } else { self.start_time }
     }
 
-    pub fn handle_answer(self, first: Option<u64>) -> Progress {
+    pub fn handle_answer(self, first: Option<u64>) -> StartTimeProgress {
         match (self.is_probe, first) {
-            (true, Some(_)) => Progress::Ask(StartQuery { is_probe: false, ..self }),
-            (true, None) => Progress::NotReady,
-            (false, first) => Progress::Found(first.unwrap_or(self.end)),
+            (true, Some(_)) => StartTimeProgress::Ask(StartQuery { is_probe: false, ..self }),
+            (true, None) => StartTimeProgress::NotReady,
+            (false, first) => StartTimeProgress::Found(first.unwrap_or(self.end)),
         }
     }
 }

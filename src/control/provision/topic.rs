@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use super::checks::TopicChecks;
-use super::echo::EchoStep;
+use super::loop_guard::LoopGuardStep;
 use super::start_time::StartQuery;
 use super::{NewFeed, Output, Side, options};
 use crate::batch::{FeedId, TopicName};
@@ -26,7 +26,7 @@ const MAX_NEW_PARTITIONS: u32 = 1000;
 /// as new, which copies too much rather than too little.
 pub(super) const CLOCK_SLACK: u64 = 60_000_000;
 
-pub(super) struct Topic {
+pub(super) struct ProvisionedTopic {
     pub name: TopicPlan,
     /// The topic's place in the plan, for outputs and for the order of requests.
     pub index: usize,
@@ -34,7 +34,7 @@ pub(super) struct Topic {
     pub is_discovered: bool,
     /// A cutover has taken the topic out of the mirror, so it has no rounds.
     pub is_held: bool,
-    pub step: Step,
+    pub step: ProvisionStep,
     pub due: Millis,
     /// When a round has last given each of its partitions a feed.
     pub found_at: Option<UnixMicros>,
@@ -83,7 +83,7 @@ pub(super) struct Topic {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ProvisionStep {
     FindUpstream,
     CreateUpstreamStream,
     CreateUpstreamTopic,
@@ -92,65 +92,72 @@ pub(super) enum Step {
     CreateStream,
     CreateTopic,
     Grow { add: u32 },
-    Echo(EchoStep),
+    LoopGuard(LoopGuardStep),
     FindStart(StartQuery),
     UpdateOption,
     Ended,
 }
 
-impl Step {
+impl ProvisionStep {
     pub fn side(self) -> Side {
         match self {
-            Step::FindUpstream | Step::CreateUpstreamStream | Step::CreateUpstreamTopic => {
-                Side::Upstream
-            }
-            Step::Echo(step) => step.side(),
-            Step::FindStart(_) => Side::Upstream,
+            ProvisionStep::FindUpstream
+            | ProvisionStep::CreateUpstreamStream
+            | ProvisionStep::CreateUpstreamTopic => Side::Upstream,
+            ProvisionStep::LoopGuard(step) => step.side(),
+            ProvisionStep::FindStart(_) => Side::Upstream,
             _ => Side::Downstream,
         }
     }
 
     /// The lookup that shows the outcome of this step.
-    pub fn look_up(self) -> Step {
+    pub fn look_up(self) -> ProvisionStep {
         match self.side() {
-            Side::Downstream if !self.is_check() => Step::FindDownstream,
-            _ => Step::FindUpstream,
+            Side::Downstream if !self.is_check() => ProvisionStep::FindDownstream,
+            _ => ProvisionStep::FindUpstream,
         }
     }
 
     /// Whether the step belongs to [`super::checks`]. Each of those may be repeated at any time.
     pub fn is_check(self) -> bool {
-        matches!(self, Step::Echo(_) | Step::FindStart(_) | Step::UpdateOption)
+        matches!(
+            self,
+            ProvisionStep::LoopGuard(_) | ProvisionStep::FindStart(_) | ProvisionStep::UpdateOption
+        )
     }
 
     pub fn creates_stream(self) -> bool {
-        matches!(self, Step::CreateUpstreamStream | Step::CreateStream)
+        matches!(self, ProvisionStep::CreateUpstreamStream | ProvisionStep::CreateStream)
     }
 
     /// The right that this step needs.
     pub fn right(self) -> Right {
         match self {
-            Step::CreateUpstreamStream | Step::CreateStream => Right::CreateStream,
-            Step::CreateUpstreamTopic | Step::CreateTopic => Right::CreateTopic,
-            Step::Grow { .. } | Step::UpdateOption => Right::ManageTopic,
+            ProvisionStep::CreateUpstreamStream | ProvisionStep::CreateStream => {
+                Right::CreateStream
+            }
+            ProvisionStep::CreateUpstreamTopic | ProvisionStep::CreateTopic => Right::CreateTopic,
+            ProvisionStep::Grow { .. } | ProvisionStep::UpdateOption => Right::ManageTopic,
             _ => Right::ReadTopic,
         }
     }
 
     pub fn changes_something(self) -> bool {
-        !matches!(self, Step::FindUpstream | Step::FindDownstream | Step::AskOptions)
-            && !self.is_check()
+        !matches!(
+            self,
+            ProvisionStep::FindUpstream | ProvisionStep::FindDownstream | ProvisionStep::AskOptions
+        ) && !self.is_check()
     }
 }
 
-impl Topic {
-    pub fn new(name: TopicPlan, index: usize, backoff: Backoff, now: Now) -> Topic {
-        Topic {
+impl ProvisionedTopic {
+    pub fn new(name: TopicPlan, index: usize, backoff: Backoff, now: Now) -> ProvisionedTopic {
+        ProvisionedTopic {
             name,
             index,
             is_discovered: false,
             is_held: false,
-            step: Step::FindUpstream,
+            step: ProvisionStep::FindUpstream,
             due: now.mono,
             found_at: None,
             quiet_until: Millis(0),
@@ -190,23 +197,25 @@ impl Topic {
     pub fn call(&self, catalogue: Option<&BTreeSet<String>>) -> Call {
         let TopicName { stream, topic } = self.subject().clone();
         Call::Plain(match self.step {
-            Step::Echo(step) => return self.checks.echo.call(step, &self.name),
-            Step::FindStart(query) => {
+            ProvisionStep::LoopGuard(step) => return self.checks.loop_guard.call(step, &self.name),
+            ProvisionStep::FindStart(query) => {
                 let (partition, time) = (query.partition, query.time());
                 return Call::FirstSince { stream, topic, partition, time };
             }
-            Step::UpdateOption => {
+            ProvisionStep::UpdateOption => {
                 return Call::UpdateTopic { stream, topic, options: self.checks.options.update() };
             }
-            Step::FindUpstream | Step::FindDownstream | Step::Ended => {
+            ProvisionStep::FindUpstream | ProvisionStep::FindDownstream | ProvisionStep::Ended => {
                 Request::Topic { stream, topic }
             }
-            Step::AskOptions => Request::DescribeTopicOptions,
-            Step::CreateUpstreamStream | Step::CreateStream => Request::CreateStream { stream },
-            Step::CreateUpstreamTopic => {
+            ProvisionStep::AskOptions => Request::DescribeTopicOptions,
+            ProvisionStep::CreateUpstreamStream | ProvisionStep::CreateStream => {
+                Request::CreateStream { stream }
+            }
+            ProvisionStep::CreateUpstreamTopic => {
                 Request::CreateTopic { stream, topic, partitions: 1, options: Vec::new() }
             }
-            Step::CreateTopic => {
+            ProvisionStep::CreateTopic => {
                 let partitions = self.upstream.as_ref().map_or(1, |it| it.partitions_count.max(1));
                 let options = self.upstream.as_ref().zip(catalogue);
                 let options = options.map(|(info, known)| options::options_for(info, known).0);
@@ -214,7 +223,7 @@ impl Topic {
                 let partitions = partitions.min(MAX_NEW_PARTITIONS);
                 Request::CreateTopic { stream, topic, partitions, options }
             }
-            Step::Grow { add } => {
+            ProvisionStep::Grow { add } => {
                 Request::CreatePartitions { stream, topic, add: add.min(MAX_NEW_PARTITIONS) }
             }
         })
@@ -224,23 +233,25 @@ impl Topic {
     pub fn describe(&self, why: impl Display) -> String {
         let TopicPlan { upstream, downstream } = &self.name;
         let step = match self.step {
-            Step::FindUpstream | Step::Ended => format!("looking up upstream topic {upstream}"),
-            Step::CreateUpstreamStream | Step::CreateUpstreamTopic => {
+            ProvisionStep::FindUpstream | ProvisionStep::Ended => {
+                format!("looking up upstream topic {upstream}")
+            }
+            ProvisionStep::CreateUpstreamStream | ProvisionStep::CreateUpstreamTopic => {
                 format!("creating upstream topic {upstream}")
             }
-            Step::FindDownstream => format!("looking up destination topic {downstream}"),
-            Step::AskOptions => format!("asking which options {downstream} may have"),
-            Step::CreateStream | Step::CreateTopic => {
+            ProvisionStep::FindDownstream => format!("looking up destination topic {downstream}"),
+            ProvisionStep::AskOptions => format!("asking which options {downstream} may have"),
+            ProvisionStep::CreateStream | ProvisionStep::CreateTopic => {
                 format!("creating destination topic {downstream}")
             }
-            Step::Grow { add } => {
+            ProvisionStep::Grow { add } => {
                 format!("adding {add} partitions to destination topic {downstream}")
             }
-            Step::Echo(step) => self.checks.echo.describe(step, &self.name),
-            Step::FindStart(StartQuery { partition, .. }) => {
+            ProvisionStep::LoopGuard(step) => self.checks.loop_guard.describe(step, &self.name),
+            ProvisionStep::FindStart(StartQuery { partition, .. }) => {
                 format!("finding initial_offset in {upstream} partition {partition}")
             }
-            Step::UpdateOption => format!("updating destination topic {downstream}"),
+            ProvisionStep::UpdateOption => format!("updating destination topic {downstream}"),
         };
         format!("{step}: {why}")
     }
@@ -314,7 +325,7 @@ impl Topic {
         self.destination = None;
     }
 
-    pub fn go(&mut self, step: Step, due: Millis) {
+    pub fn go(&mut self, step: ProvisionStep, due: Millis) {
         (self.step, self.due) = (step, due);
     }
 
@@ -329,12 +340,12 @@ impl Topic {
         self.changed = false;
         self.checks.forget();
         self.backoff.reset();
-        self.go(Step::FindUpstream, now);
+        self.go(ProvisionStep::FindUpstream, now);
     }
 
     /// Stops provisioning the topic until the operator restarts the source.
     pub fn end(&mut self, reason: Reason, detail: String, now: Now) {
-        self.step = Step::Ended;
+        self.step = ProvisionStep::Ended;
         self.condition.update(reason, detail, now);
     }
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Names;
+use super::id_map::{IdCatalog, IdMap, Mirrors};
 use super::permissions::{User, reads_copies};
-use super::places::{Catalog, Mirrors, Places};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, side_by_side, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{MirrorOptions, MirrorPlan};
@@ -188,13 +188,13 @@ impl Check<'_> {
         let mirrors = Mirrors { own: self.names, others: self.others, moving: self.moving };
         let (originals, copies) = monoio::join!(catalog(up), catalog(down));
         let reading = CheckError::needing("read_streams");
-        let places =
-            &Places::new(&mirrors, &originals.map_err(&reading)?, &copies.map_err(reading)?);
+        let id_map =
+            &IdMap::new(&mirrors, &originals.map_err(&reading)?, &copies.map_err(reading)?);
         let reports =
             side_by_side(&grants, async |UserGrants { name, upstream: original, granted }| {
                 let mut report = Readiness::default();
                 let Some(original) = original else { return Ok(report) };
-                let user = User { name, places, upstream: original };
+                let user = User { name, id_map, upstream: original };
                 // Deactivating a user upstream stops its clients, which are about to move here.
                 if upstream.get(*name).is_some_and(|user| !user.is_active) {
                     user.compare(granted, self.options.sync_permissions, &mut report);
@@ -206,7 +206,7 @@ impl Check<'_> {
             report.extend(part?);
         }
         let is_local =
-            |user: &&UserGrants<'_>| user.upstream.is_none() && reads_copies(places, &user.granted);
+            |user: &&UserGrants<'_>| user.upstream.is_none() && reads_copies(id_map, &user.granted);
         let local: Vec<_> =
             grants.iter().filter(is_local).map(|user| format!("{:?}", user.name)).collect();
         if !local.is_empty() {
@@ -302,7 +302,7 @@ async fn selected_streams(
     Ok(streams.await?.into_iter().flatten().collect())
 }
 
-async fn catalog(cluster: &AdminClient) -> Result<Catalog, AdminError> {
+async fn catalog(cluster: &AdminClient) -> Result<IdCatalog, AdminError> {
     let streams = try_side_by_side(ids(cluster, Call::StreamIds).await?, async |(id, stream)| {
         let topics = match ids(cluster, Call::TopicIds { stream: stream.as_str().into() }).await {
             Err(error) if error.is_not_found() => return Ok(None),

@@ -1,13 +1,13 @@
-//! What clients need at a mirror's destination besides messages and offsets: the streams that have
-//! no topics, their users, and the same permissions.
+//! Checks that clients can move to a mirror's destination. Besides messages and offsets, they need
+//! the streams that have no topics, their users, and the same permissions.
 //!
-//! [`names`] relates the names of both clusters, [`places`] their ids, and [`permissions`] compares
+//! [`names`] relates the names of both clusters, [`id_map`] their ids, and [`permissions`] compares
 //! and translates grants. [`check`] does the I/O, for commands and for the daemon's [`task`].
 
 mod check;
+mod id_map;
 mod names;
 mod permissions;
-mod places;
 pub(super) mod task;
 #[cfg(test)]
 mod tests;

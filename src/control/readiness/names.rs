@@ -1,4 +1,5 @@
-//! The names that a mirror gives its copies, by its configuration alone.
+//! Derives the destination name of each upstream stream and topic from a mirror's configuration,
+//! without asking a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use iggy_binary_protocol::WireStreamPermissions;
 
-use super::places::{At, Place, Places, StreamPlaces};
+use super::id_map::{IdMap, MappedResource, MappedStream, ResourceIds};
 use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
 use crate::status::readiness::{Readiness, kind, list};
 
@@ -36,7 +36,7 @@ struct Surplus {
 }
 
 impl Surplus {
-    fn add(&mut self, place: &Place, is_leaf: bool, has: impl Fn(Right) -> bool) {
+    fn add(&mut self, place: &MappedResource, is_leaf: bool, has: impl Fn(Right) -> bool) {
         let is_data = |right| matches!(right, Right::Poll | Right::Send);
         let mut found = rights(place).iter().filter(|it| has(it.0) && (is_leaf || !is_data(it.0)));
         if let Some((right, name)) = found.next_back() {
@@ -47,24 +47,24 @@ impl Surplus {
     }
 }
 
-fn rights(place: &Place) -> &'static [(Right, &'static str)] {
+fn rights(place: &MappedResource) -> &'static [(Right, &'static str)] {
     if place.here.1.or(place.upstream.1).is_some() { &TOPIC_RIGHTS } else { &STREAM_RIGHTS }
 }
 
-fn allows(grants: &Grants, right: Right, (stream, topic): At) -> bool {
+fn allows(grants: &Grants, right: Right, (stream, topic): ResourceIds) -> bool {
     grants.allows(right, stream, topic)
 }
 
 /// Whether a grant on a stream or topic lets the user poll a copy.
-pub(super) fn reads_copies(places: &Places, grants: &Grants) -> bool {
+pub(super) fn reads_copies(id_map: &IdMap, grants: &Grants) -> bool {
     !allows(grants, Right::Poll, (None, None))
-        && places.all().any(|it| it.is_copy && allows(grants, Right::Poll, it.here))
+        && id_map.all().any(|it| it.is_copy && allows(grants, Right::Poll, it.here))
 }
 
 /// One user that both clusters have.
 pub(super) struct User<'a> {
     pub name: &'a str,
-    pub places: &'a Places,
+    pub id_map: &'a IdMap,
     pub upstream: &'a Grants,
 }
 
@@ -78,14 +78,14 @@ impl User<'_> {
             let side = if down { &mut more } else { &mut less };
             side.names.extend((up != down).then(|| format!("the global {name}")));
         }
-        let existing = self.places.streams.values().flat_map(|stream| {
+        let existing = self.id_map.streams.values().flat_map(|stream| {
             stream.all().map(|it| (it, it.here.1.is_some() || stream.topic_ids.is_empty()))
         });
         for (place, is_leaf) in existing {
             more.add(place, is_leaf, |right| self.exceeds(here, right, place));
             less.add(place, is_leaf, |right| self.lacks(here, right, place));
         }
-        for place in self.places.pending.iter().filter(|_| !is_synced) {
+        for place in self.id_map.pending.iter().filter(|_| !is_synced) {
             less.add(place, true, |right| self.lacks(here, right, place));
         }
         // A grant on an unused id will reach whatever is created next.
@@ -98,7 +98,7 @@ impl User<'_> {
         if !less.names.is_empty() {
             seen.push(format!("lacks {} at the destination", list(&less.names, ", ")));
         }
-        if is_synced && !self.places.is_pure && allows(here, Right::Poll, (None, None)) {
+        if is_synced && !self.id_map.is_pure && allows(here, Right::Poll, (None, None)) {
             seen.push("may poll every stream at the destination, not only the copies".into());
         }
         if seen.is_empty() {
@@ -116,11 +116,11 @@ impl User<'_> {
         report.add(is_obstacle, kind::PERMISSIONS, detail);
     }
 
-    fn exceeds(&self, here: &Grants, right: Right, place: &Place) -> bool {
+    fn exceeds(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {
         allows(here, right, place.here) && !allows(self.upstream, right, place.upstream)
     }
 
-    fn lacks(&self, here: &Grants, right: Right, place: &Place) -> bool {
+    fn lacks(&self, here: &Grants, right: Right, place: &MappedResource) -> bool {
         place.is_copy
             && allows(self.upstream, right, place.upstream)
             && !allows(here, right, place.here)
@@ -128,7 +128,7 @@ impl User<'_> {
 
     /// Whether the user can use a topic whose clients move, on either side.
     fn is_moving(&self, here: &Grants) -> bool {
-        self.places.all().filter(|it| it.is_moving).any(|place| {
+        self.id_map.all().filter(|it| it.is_moving).any(|place| {
             let has =
                 |it| allows(here, it, place.here) || allows(self.upstream, it, place.upstream);
             has(Right::Poll) || has(Right::Send)
@@ -137,14 +137,14 @@ impl User<'_> {
 
     fn repeats_ids(&self, here: &Grants) -> bool {
         here.entries().iter().any(|entry| {
-            let stream = self.places.streams.get(&entry.stream_id);
+            let stream = self.id_map.streams.get(&entry.stream_id);
             stream.is_some_and(|stream| self.is_misnumbered(entry, stream))
         })
     }
 
     fn has_unused_ids(&self, here: &Grants) -> bool {
         here.entries().iter().any(|entry| {
-            self.places.streams.get(&entry.stream_id).is_none_or(|stream| {
+            self.id_map.streams.get(&entry.stream_id).is_none_or(|stream| {
                 entry.topics.iter().any(|it| !stream.topic_ids.contains(&it.topic_id))
             })
         })
@@ -155,14 +155,15 @@ impl User<'_> {
     /// A global or stream-wide grant is added or removed only where it reaches nothing but copies.
     /// Elsewhere narrower grants take its place, and one that exists stays.
     pub fn translate(&self, here: &Grants) -> Grants {
-        let global = if self.places.is_pure { self.upstream } else { here };
+        let global = if self.id_map.is_pure { self.upstream } else { here };
         let mut wanted = Grants::global(global.global_flags());
-        for (id, stream) in &self.places.streams {
+        for (id, stream) in &self.id_map.streams {
             let entry = here.entries().iter().find(|it| it.stream_id == *id);
             if entry.is_some_and(|entry| !self.is_misnumbered(entry, stream)) {
                 keep_beside_copies((*id, stream), here, &mut wanted);
             }
-            let is_covered = |it: &&Place| it.is_copy && (it.here.1.is_some() || stream.is_pure);
+            let is_covered =
+                |it: &&MappedResource| it.is_copy && (it.here.1.is_some() || stream.is_pure);
             for place in stream.all().filter(is_covered) {
                 for &(right, _) in rights(place) {
                     let is_due = self.upstream.names(right, place.upstream)
@@ -177,7 +178,7 @@ impl User<'_> {
     }
 
     /// Whether a grant was taken from upstream with its number, and reaches something else here.
-    fn is_misnumbered(&self, entry: &WireStreamPermissions, stream: &StreamPlaces) -> bool {
+    fn is_misnumbered(&self, entry: &WireStreamPermissions, stream: &MappedStream) -> bool {
         let mut alone = Grants(None);
         alone.push(entry.clone());
         let exceeds = |place| rights(place).iter().any(|it| self.exceeds(&alone, it.0, place));
@@ -186,7 +187,7 @@ impl User<'_> {
 }
 
 /// Keeps the grants in a stream that reach anything but copies. They are the destination's own.
-fn keep_beside_copies((id, stream): (u32, &StreamPlaces), here: &Grants, wanted: &mut Grants) {
+fn keep_beside_copies((id, stream): (u32, &MappedStream), here: &Grants, wanted: &mut Grants) {
     let is_copy = |topic| stream.topics.iter().any(|it| it.is_copy && it.here.1 == Some(topic));
     let topics = stream.topic_ids.iter().filter(|it| !is_copy(**it));
     let topics = topics.map(|it| (Some(*it), &TOPIC_RIGHTS[..]));

@@ -1,7 +1,7 @@
 //! The daemon's task that repeats a [`Check`] for one mirror.
 //!
-//! Only a mirror that syncs offsets or permissions is taken for a standby and has a report. Any
-//! other one connects only to copy empty streams.
+//! Only a mirror that syncs offsets or permissions is treated as a standby, and reports its
+//! readiness. Any other mirror runs this task only to copy empty streams.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use super::{Check, Mode, Names};
 use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::config::MirrorOptions;
 use crate::control::Control;
-use crate::control::provisioning::{REPLY_GRACE, Source};
+use crate::control::provision::task::{MirrorTask, REPLY_GRACE};
 use crate::status::readiness::{Checked, Concern, ReadinessStatus, kind};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
@@ -57,7 +57,7 @@ pub(in crate::control) fn log(source: &str, new: Vec<Concern>) {
 }
 
 /// Runs checks until the source is ending.
-pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
+pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
     let (plan, options, watch) = (&*source.plan, &*source.options, &source.readiness);
     let up = AdminClient::new(&plan.from, &control.resolver);
     let down = AdminClient::new(&plan.to, &control.resolver);
@@ -95,11 +95,11 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<Source>) {
 }
 
 /// A check that waited for a silent cluster must not delay the next one for long.
-fn longest_pause(source: &Source) -> std::time::Duration {
+fn longest_pause(source: &MirrorTask) -> std::time::Duration {
     source.plan.max_retry_interval.max(source.plan.discovery_interval)
 }
 
-fn other_mirrors(control: &Control, source: &Source) -> Vec<Names> {
+fn other_mirrors(control: &Control, source: &MirrorTask) -> Vec<Names> {
     let mirrors = control.mirrors.borrow();
     let others = mirrors.iter().filter(|it| it.plan.key != source.plan.key);
     let others = others.filter(|it| it.plan.to.key == source.plan.to.key);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::Names;
+use super::id_map::{IdCatalog, IdMap, Mirrors};
 use super::permissions::User;
-use super::places::{Catalog, Mirrors, Places};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::config::selection::{Include, NamePattern, Rename, Selection, TopicPattern};
@@ -12,8 +12,8 @@ use crate::iggy_wire::grants::{Grants, Right};
 use crate::status::readiness::Readiness;
 
 /// Streams and topics are numbered in the order of their `stream/topic`.
-fn catalog<'a>(topics: impl IntoIterator<Item = &'a str>) -> Catalog {
-    let mut catalog = Catalog::new();
+fn catalog<'a>(topics: impl IntoIterator<Item = &'a str>) -> IdCatalog {
+    let mut catalog = IdCatalog::new();
     for (stream, topic) in topics.into_iter().filter_map(|it| it.split_once('/')) {
         let id = u32::try_from(catalog.len()).unwrap();
         let (_, topics) = catalog.entry(stream.to_owned()).or_insert((id, Default::default()));
@@ -30,9 +30,9 @@ fn pattern(stream: &str, prefix: &str) -> Names {
     Names::new(&[], &Selection { patterns, ..Selection::default() })
 }
 
-fn places(own: &Names, others: &[Names], [up, down]: [&str; 2]) -> Places {
+fn id_map(own: &Names, others: &[Names], [up, down]: [&str; 2]) -> IdMap {
     let mirrors = Mirrors { own, others, moving: None };
-    Places::new(&mirrors, &catalog(up.split(' ')), &catalog(down.split(' ')))
+    IdMap::new(&mirrors, &catalog(up.split(' ')), &catalog(down.split(' ')))
 }
 
 fn grants(all: &[(Right, u32, Option<u32>)]) -> Grants {
@@ -55,8 +55,8 @@ fn a_grant_that_was_copied_with_its_number_is_an_obstacle_and_is_translated() {
         ("local/t audit/t shop/t", "poll_messages on topic local/t", Some(2)),
         ("", "ids that are not in use", None),
     ] {
-        let places = &places(&pattern("*", ""), &[], ["shop/t audit/t", down]);
-        let user = User { name: "app", places, upstream };
+        let id_map = &id_map(&pattern("*", ""), &[], ["shop/t audit/t", down]);
+        let user = User { name: "app", id_map, upstream };
         let detail = compare(&user, upstream).obstacles.remove(0).detail;
         assert!(detail.contains(seen) && detail.contains("topic shop/t"), "{detail}");
         let wanted = Vec::from_iter(id.map(|id| (Right::ReadStream, id, None)));
@@ -66,9 +66,9 @@ fn a_grant_that_was_copied_with_its_number_is_an_obstacle_and_is_translated() {
 
 #[test]
 fn fewer_rights_are_a_warning_and_so_is_a_user_of_other_topics() {
-    let places = &places(&pattern("shop", ""), &[], ["shop/t other/t", "shop/t local/t"]);
+    let id_map = &id_map(&pattern("shop", ""), &[], ["shop/t other/t", "shop/t local/t"]);
     for (id, here) in [(0, grants(&[])), (1, grants(&[(Right::Poll, 1, None)]))] {
-        let user = User { name: "app", places, upstream: &grants(&[(Right::Poll, id, None)]) };
+        let user = User { name: "app", id_map, upstream: &grants(&[(Right::Poll, id, None)]) };
         let report = compare(&user, &here);
         assert_eq!((report.obstacles.len(), report.warnings.len()), (0, 1), "{report:?}");
     }
@@ -76,13 +76,13 @@ fn fewer_rights_are_a_warning_and_so_is_a_user_of_other_topics() {
 
 #[test]
 fn a_producer_that_is_stopped_upstream_may_move_and_one_that_sends_elsewhere_may_not() {
-    let places = &places(&pattern("shop", ""), &[], ["other/t shop/t", "shop/t local/t"]);
+    let id_map = &id_map(&pattern("shop", ""), &[], ["other/t shop/t", "shop/t local/t"]);
     let send = |id| grants(&[(Right::Send, id, None)]);
     let both = grants(&[(Right::Send, 0, None), (Right::Send, 1, None)]);
     for (upstream, here, obstacles) in
         [(grants(&[]), send(0), 0), (send(0), send(0), 1), (send(1), both, 1)]
     {
-        let report = compare(&User { name: "app", places, upstream: &upstream }, &here);
+        let report = compare(&User { name: "app", id_map, upstream: &upstream }, &here);
         assert_eq!(
             (report.obstacles.len(), report.entries().count()),
             (obstacles, 1),
@@ -94,8 +94,8 @@ fn a_producer_that_is_stopped_upstream_may_move_and_one_that_sends_elsewhere_may
 #[test]
 fn the_grants_on_a_topic_that_was_cut_over_no_longer_follow_upstream() {
     let own = pattern("*", "e.").without(&[TopicName::new("a", "x"), TopicName::new("b", "x")]);
-    let places = &places(&own, &[], ["a/x a/y b/x", "e.a/x e.a/y e.b/x"]);
-    let user = User { name: "app", places, upstream: &grants(&[]) };
+    let id_map = &id_map(&own, &[], ["a/x a/y b/x", "e.a/x e.a/y e.b/x"]);
+    let user = User { name: "app", id_map, upstream: &grants(&[]) };
     let all = [(Right::Poll, 0, Some(0)), (Right::Poll, 1, None), (Right::Poll, 0, Some(1))];
     assert_eq!(user.translate(&grants(&all)), grants(&all[..2]));
     assert_eq!(compare(&user, &grants(&all[..2])), Readiness::default());
@@ -105,8 +105,8 @@ fn the_grants_on_a_topic_that_was_cut_over_no_longer_follow_upstream() {
 fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
     let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
     let translated = |own: &Names, down| {
-        let places = &places(own, &[], ["shop/t", down]);
-        User { name: "app", places, upstream: &everywhere }.translate(&grants(&[]))
+        let id_map = &id_map(own, &[], ["shop/t", down]);
+        User { name: "app", id_map, upstream: &everywhere }.translate(&grants(&[]))
     };
     assert_eq!(translated(&pattern("*", "e."), "e.shop/t"), everywhere);
     assert_eq!(
@@ -129,8 +129,8 @@ fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
         (&moved, "a/x a/y", &everywhere),
         (&moved, "a/x a/y", &in_stream),
     ] {
-        let places = &places(own, &[], ["a/x a/y", down]);
-        let user = User { name: "app", places, upstream: &none };
+        let id_map = &id_map(own, &[], ["a/x a/y", down]);
+        let user = User { name: "app", id_map, upstream: &none };
         assert_eq!(user.translate(here), *here, "{down}");
         assert_eq!(compare(&user, here).obstacles.len(), 1, "{down}");
     }
@@ -138,16 +138,16 @@ fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
 
 #[test]
 fn no_global_grant_is_given_before_another_mirror_has_copied() {
-    let places = &places(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "e.a/t"]);
+    let id_map = &id_map(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "e.a/t"]);
     let upstream = &Grants::global(std::array::from_fn(|at| at == 8));
-    let wanted = User { name: "app", places, upstream }.translate(&grants(&[]));
+    let wanted = User { name: "app", id_map, upstream }.translate(&grants(&[]));
     assert_eq!(wanted, grants(&[(Right::Poll, 0, None)]));
 }
 
 #[test]
 fn the_grants_on_another_mirrors_copies_and_on_local_streams_stay() {
-    let places = &places(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "n.a/t own/t e.a/t"]);
-    let user = User { name: "app", places, upstream: &grants(&[(Right::Poll, 0, None)]) };
+    let id_map = &id_map(&pattern("*", "e."), &[pattern("*", "n.")], ["a/t", "n.a/t own/t e.a/t"]);
+    let user = User { name: "app", id_map, upstream: &grants(&[(Right::Poll, 0, None)]) };
     let all = [0, 1, 2].map(|id| (Right::Poll, id, None));
     assert_eq!(user.translate(&grants(&all[..2])), grants(&all));
     assert_eq!(compare(&user, &grants(&[all[0], all[2]])), Readiness::default());
@@ -173,18 +173,18 @@ fn a_translation_gives_upstreams_rights_on_each_copy_and_no_new_right_elsewhere(
             }
             all.normalized()
         });
-        let places = &places(&pattern(["*", "a"][rng.usize(..2)], ""), &[], [&up, &down]);
-        let user = User { name: "app", places, upstream: &upstream };
+        let id_map = &id_map(&pattern(["*", "a"][rng.usize(..2)], ""), &[], [&up, &down]);
+        let user = User { name: "app", id_map, upstream: &upstream };
         let wanted = user.translate(&here);
         // A grant that was kept can happen to equal an upstream one with its number.
         let is_repeated = wanted.entries().iter().any(|it| upstream.entries().contains(it));
         assert!(user.translate(&wanted) == wanted || is_repeated, "seed {seed}");
-        for place in places.streams.values().flat_map(|it| &it.topics) {
+        for place in id_map.streams.values().flat_map(|it| &it.topics) {
             for right in [ManageTopic, ReadTopic, Poll, Send] {
                 let [before, now] =
                     [&here, &wanted].map(|it| it.allows(right, place.here.0, place.here.1));
                 let there = upstream.allows(right, place.upstream.0, place.upstream.1);
-                let is_kept = before && now && !places.is_pure;
+                let is_kept = before && now && !id_map.is_pure;
                 let is_right = if place.is_copy { now == there || is_kept } else { before || !now };
                 assert!(is_right, "seed {seed}: {right:?} on {place:?}");
             }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::position::{Basis, Cursor, TopicPosition};
+use super::position::{Basis, PartitionCursor, TopicPosition};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
 use crate::ingest::source::MAX_INPUT;
 
@@ -14,7 +14,7 @@ use crate::ingest::source::MAX_INPUT;
 const MAX_COUNT: u32 = 8192;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum FollowProgress {
     Searching,
     Found,
     /// The topic lacks the last message that was read from this partition.
@@ -26,9 +26,9 @@ pub(super) struct Follow {
     /// The creation time of the topic that is searched.
     pub created_at: u64,
     /// The cursors that are not found yet. The last one is being searched for.
-    wanted: Vec<(u32, Cursor)>,
+    wanted: Vec<(u32, PartitionCursor)>,
     /// The cursors in that topic. A partition without one starts at its first message.
-    pub found: BTreeMap<u32, Cursor>,
+    pub found: BTreeMap<u32, PartitionCursor>,
     /// Where the scan continues; `None` while the old offset is tried.
     from: Option<u64>,
     count: u32,
@@ -59,36 +59,41 @@ impl Follow {
         usual.max(self.large).min(MAX_INPUT)
     }
 
-    pub fn handle_too_large(&mut self, size: u64) -> Progress {
+    pub fn handle_too_large(&mut self, size: u64) -> FollowProgress {
         match self.poll() {
             Some((_, _, 2..)) => self.count = 1,
-            Some((partition, ..)) if size > MAX_INPUT => return Progress::Missing(partition),
+            Some((partition, ..)) if size > MAX_INPUT => return FollowProgress::Missing(partition),
             _ => self.large = size,
         }
-        Progress::Searching
+        FollowProgress::Searching
     }
 
     /// The next poll is sized for half of the `usual` limit.
-    pub fn handle_reply(&mut self, polled: &Polled, usual: u64) -> Progress {
-        let Some(&(partition, wanted)) = self.wanted.last() else { return Progress::Found };
+    pub fn handle_reply(&mut self, polled: &Polled, usual: u64) -> FollowProgress {
+        let Some(&(partition, wanted)) = self.wanted.last() else { return FollowProgress::Found };
         let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
-        let mut cursors = records.iter().flat_map(Record::messages).map(|it| Cursor::after(&it));
+        let mut cursors =
+            records.iter().flat_map(Record::messages).map(|it| PartitionCursor::after(&it));
         if let Some(cursor) = cursors.find(|cursor| cursor.basis == wanted.basis) {
             self.found.insert(partition, cursor);
             self.wanted.pop();
             (self.from, self.large) = (None, 0);
-            return if self.wanted.is_empty() { Progress::Found } else { Progress::Searching };
+            return if self.wanted.is_empty() {
+                FollowProgress::Found
+            } else {
+                FollowProgress::Searching
+            };
         }
         let next = records.last().map_or(0, Record::next_offset);
         self.from = match self.from {
             None => Some(0),
             Some(from) if next > from => Some(next),
-            Some(_) => return Progress::Missing(partition),
+            Some(_) => return FollowProgress::Missing(partition),
         };
         let each = polled.body_len().div_ceil(polled.count.max(1).into()).max(1);
         let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
         self.count = fits.clamp(1, MAX_COUNT.min(self.count * 8));
         self.large = if each > usual / 2 { each + each / 4 } else { 0 };
-        Progress::Searching
+        FollowProgress::Searching
     }
 }

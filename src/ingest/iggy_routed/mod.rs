@@ -1,4 +1,5 @@
-//! `kind = "iggy"` with `transforms` or `routing`: a mirror on the routed path, at least once.
+//! A mirror with `transforms` or `routing`. It has to decode its messages, so it runs as a routed
+//! source and delivers at least once.
 //!
 //! ```text
 //! due ─▶ credit ─▶ request ─▶ (worker) ─▶ answer ─▶ page ─▶ batch
@@ -26,8 +27,8 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 use self::advice::describe_hole;
 use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
-use self::position::{Cursor, FORMAT, Position};
-use self::upstream::{Effect, Page, Step, Upstream};
+use self::position::{FORMAT, MirrorPosition, PartitionCursor};
+use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use super::history::fingerprint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
@@ -47,16 +48,16 @@ use crate::status::reason;
 use crate::time::Millis;
 
 /// Where the next request is.
-enum Stage {
+enum RequestStage {
     /// None is due.
     Idle,
     /// It has waited for a credit since this time.
-    Wanted(Step, Millis),
+    Wanted(UpstreamRequest, Millis),
     /// It was sent at this time.
-    Requested(Step, Millis),
+    Requested(UpstreamRequest, Millis),
     /// An answer of up to this size is still awaited, and will not be used.
     Cancelled(u64),
-    Received(Page),
+    Received(PolledPage),
 }
 
 /// Whether the starting points that `initial_offset` gave are on disk.
@@ -69,20 +70,20 @@ enum Starts {
 
 pub(crate) struct RoutedMirror {
     plan: Arc<RoutedMirrorPlan>,
-    upstream: Upstream,
+    upstream: UpstreamSession,
     /// The route of each topic while the source runs.
     routes: Option<Vec<BoundRoute>>,
-    stage: Stage,
+    stage: RequestStage,
     /// The worker may have a session.
     has_session: bool,
     starts: Starts,
     /// Follows the last message that was appended.
-    position: Position,
+    position: MirrorPosition,
     /// The position has moved since the last batch.
     has_moved: bool,
     /// The position at the end of each batch that is not acked.
-    sealed: VecDeque<(BatchId, Position)>,
-    acked: Position,
+    sealed: VecDeque<(BatchId, MirrorPosition)>,
+    acked: MirrorPosition,
     /// The shown position of each batch that is acked and not on disk.
     unsaved: VecDeque<(BatchId, String)>,
     durable: String,
@@ -94,12 +95,12 @@ impl RoutedMirror {
         saved: Option<&Checkpoint>,
     ) -> Result<RoutedMirror, CheckpointError> {
         let saved = saved.map(|saved| FORMAT.decode(saved)).transpose()?;
-        let mut position: Position = saved.unwrap_or_default();
+        let mut position: MirrorPosition = saved.unwrap_or_default();
         Ok(RoutedMirror {
-            upstream: Upstream::new(plan.clone(), &mut position),
+            upstream: UpstreamSession::new(plan.clone(), &mut position),
             plan,
             routes: None,
-            stage: Stage::Idle,
+            stage: RequestStage::Idle,
             has_session: false,
             starts: Starts::Saved,
             has_moved: false,
@@ -113,28 +114,28 @@ impl RoutedMirror {
 
     /// Asks for a credit if a request is due. No message is read before its start is saved.
     fn proceed(&mut self, cx: &mut SourceCtx<'_>) {
-        if self.routes.is_none() || !matches!(self.stage, Stage::Idle) {
+        if self.routes.is_none() || !matches!(self.stage, RequestStage::Idle) {
             return;
         }
         let (at, step) = self.upstream.next();
         let is_due = at <= cx.now.mono;
-        let is_lookup = is_due && !matches!(step, Step::Poll(..));
+        let is_lookup = is_due && !matches!(step, UpstreamRequest::Poll(..));
         match self.starts {
             Starts::Saving => {}
             Starts::Unsaved if !is_lookup => {
                 self.starts = Starts::Saving;
                 cx.request(Action::SaveNow);
             }
-            _ if is_due => self.stage = Stage::Wanted(step, cx.now.mono),
+            _ if is_due => self.stage = RequestStage::Wanted(step, cx.now.mono),
             _ => cx.request(Action::Wake(at)),
         }
     }
 
-    fn send(&mut self, cx: &mut SourceCtx<'_>, step: Step) {
+    fn send(&mut self, cx: &mut SourceCtx<'_>, step: UpstreamRequest) {
         self.upstream.handle_sending(step, cx.now.mono);
         let request = self.upstream.request(step, &self.position);
         cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
-        (self.stage, self.has_session) = (Stage::Requested(step, cx.now.mono), true);
+        (self.stage, self.has_session) = (RequestStage::Requested(step, cx.now.mono), true);
     }
 
     fn handle_answer(
@@ -142,23 +143,23 @@ impl RoutedMirror {
         cx: &mut SourceCtx<'_>,
         answer: LinkAnswer,
     ) -> Result<(), SourceError> {
-        let stage = std::mem::replace(&mut self.stage, Stage::Idle);
-        let Stage::Requested(step, at) = stage else { return Ok(()) };
+        let stage = std::mem::replace(&mut self.stage, RequestStage::Idle);
+        let RequestStage::Requested(step, at) = stage else { return Ok(()) };
         match self.upstream.handle_answer(cx, &mut self.position, (step, at), answer)? {
-            Effect::Page(page) => self.stage = Stage::Received(page),
-            Effect::Moved => self.has_moved = true,
-            Effect::Started(place) => {
+            AnswerEffect::Page(page) => self.stage = RequestStage::Received(page),
+            AnswerEffect::Moved => self.has_moved = true,
+            AnswerEffect::Started(place) => {
                 let earlier = self.sealed.iter_mut().map(|(_, position)| position);
                 for position in earlier.chain([&mut self.acked]) {
                     position.topics[place] = self.position.topics[place].clone();
                 }
                 self.starts = Starts::Unsaved;
             }
-            Effect::None => {}
+            AnswerEffect::None => {}
         }
         if let Some((reason, detail)) = self.upstream.obstacle(cx.now.mono) {
             cx.request(Action::Report(reason, detail));
-        } else if matches!(step, Step::Poll(..)) {
+        } else if matches!(step, UpstreamRequest::Poll(..)) {
             cx.request(Action::Report(reason::RUNNING, String::new()));
             if !self.has_moved && self.sealed.is_empty() {
                 cx.request(Action::Moved);
@@ -170,9 +171,9 @@ impl RoutedMirror {
     /// Drops what is read and not appended. The position still points to it.
     fn drop_input(&mut self) {
         self.stage = match self.stage {
-            Stage::Requested(step, _) => Stage::Cancelled(self.upstream.limit(step)),
-            Stage::Cancelled(bytes) => Stage::Cancelled(bytes),
-            _ => Stage::Idle,
+            RequestStage::Requested(step, _) => RequestStage::Cancelled(self.upstream.limit(step)),
+            RequestStage::Cancelled(bytes) => RequestStage::Cancelled(bytes),
+            _ => RequestStage::Idle,
         };
     }
 
@@ -189,7 +190,7 @@ impl Source for RoutedMirror {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         self.drop_input();
-        self.upstream = Upstream::new(self.plan.clone(), &mut self.position);
+        self.upstream = UpstreamSession::new(self.plan.clone(), &mut self.position);
         let routes = self.plan.topics.iter().map(|topic| match self.plan.keeps_topics {
             true => cx.batch.bind_own(&topic.downstream, None),
             false => cx.batch.bind_fixed(),
@@ -208,7 +209,7 @@ impl Source for RoutedMirror {
         event: SourceEvent,
     ) -> Result<(), SourceError> {
         match (event, &self.stage) {
-            (SourceEvent::Credit { .. }, &Stage::Wanted(step, _)) => self.send(cx, step),
+            (SourceEvent::Credit { .. }, &RequestStage::Wanted(step, _)) => self.send(cx, step),
             (SourceEvent::Worker(WorkerEvent::Link(answer)), _) => {
                 self.handle_answer(cx, *answer)?;
             }
@@ -227,7 +228,7 @@ impl Source for RoutedMirror {
     /// A page is bounded, so dropped messages cannot keep this running.
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         self.proceed(cx);
-        let (Some(routes), Stage::Received(page), false) =
+        let (Some(routes), RequestStage::Received(page), false) =
             (&self.routes, &mut self.stage, cx.batch.is_blocked())
         else {
             return Ok(Polled::Idle);
@@ -242,15 +243,16 @@ impl Source for RoutedMirror {
             }
             let mut last = None;
             for view in record.messages() {
-                let Ok(()) =
-                    cx.batch.append(&routes[page.topic], Copied { topic, key: &key, view });
+                let Ok(()) = cx
+                    .batch
+                    .append(&routes[page.topic], UpstreamMessage { topic, key: &key, view });
                 self.position.read += 1;
                 last = Some(view);
                 if cx.batch.should_yield() {
                     break;
                 }
             }
-            let Some(cursor) = last.as_ref().map(Cursor::after) else { continue };
+            let Some(cursor) = last.as_ref().map(PartitionCursor::after) else { continue };
             self.position.topics[place].partitions.insert(partition, cursor);
             self.has_moved = true;
             if let Some(rest) = record.from_offset(cursor.next) {
@@ -260,15 +262,15 @@ impl Source for RoutedMirror {
         if !page.records.is_empty() {
             return Ok(Polled::More);
         }
-        self.stage = Stage::Idle;
+        self.stage = RequestStage::Idle;
         self.proceed(cx);
         Ok(Polled::Idle)
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        let was_idle = matches!(self.stage, Stage::Idle);
+        let was_idle = matches!(self.stage, RequestStage::Idle);
         self.proceed(cx);
-        if was_idle && matches!(self.stage, Stage::Wanted(..)) {
+        if was_idle && matches!(self.stage, RequestStage::Wanted(..)) {
             cx.request(Action::Wake(cx.now.mono));
         }
         Ok(())
@@ -289,14 +291,14 @@ impl Source for RoutedMirror {
         let reading =
             |bytes| Input { reading: Some(bytes), oversized: announced(bytes, Millis(0)), ..input };
         match self.stage {
-            Stage::Idle => input,
-            Stage::Wanted(step, since) => {
+            RequestStage::Idle => input,
+            RequestStage::Wanted(step, since) => {
                 let bytes = self.upstream.limit(step);
                 Input { wanted: Some(bytes), oversized: announced(bytes, since), ..input }
             }
-            Stage::Requested(step, _) => reading(self.upstream.limit(step)),
-            Stage::Cancelled(bytes) => reading(bytes),
-            Stage::Received(Page { bytes, .. }) => {
+            RequestStage::Requested(step, _) => reading(self.upstream.limit(step)),
+            RequestStage::Cancelled(bytes) => reading(bytes),
+            RequestStage::Received(PolledPage { bytes, .. }) => {
                 Input { held: bytes, oversized: Oversized::Received(bytes), ..input }
             }
         }
@@ -333,7 +335,7 @@ impl Source for RoutedMirror {
         self.drop_input();
         self.sealed.clear();
         (self.position, self.has_moved) = (self.acked.clone(), false);
-        self.upstream = Upstream::new(self.plan.clone(), &mut self.position);
+        self.upstream = UpstreamSession::new(self.plan.clone(), &mut self.position);
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
@@ -348,19 +350,19 @@ impl Source for RoutedMirror {
 }
 
 /// An upstream message. Its one column is the number of its partition, which is its key.
-struct Copied<'a> {
+struct UpstreamMessage<'a> {
     topic: &'a TopicName,
     key: &'a str,
     view: MessageView<'a>,
 }
 
-impl Columns for Copied<'_> {
+impl Columns for UpstreamMessage<'_> {
     fn text(&self, _: usize) -> Option<&[u8]> {
         Some(self.key.as_bytes())
     }
 }
 
-impl Message for Copied<'_> {
+impl Message for UpstreamMessage<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {

@@ -1,13 +1,14 @@
 //! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
 //!
-//! A poll begins one message early. That message must equal the last one read, which proves the
-//! history. A large message is compared in a poll of its own, and only when there is doubt.
-//! A cursor that was placed without a message first reads the one before it, for the same purpose.
+//! A poll begins one message early. That message must equal the last one read, which shows that the
+//! log has not been replaced. A large message is compared in a separate poll, and only when there
+//! is a reason to doubt it. If the cursor was placed without reading a message, the one before it
+//! is read first, for later comparisons.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
 //! retention from a hole, and both from the loss of messages that were read.
 
-use super::position::{Basis, Cursor};
+use super::position::{Basis, PartitionCursor};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
@@ -22,7 +23,7 @@ const GROWTH: u32 = 8;
 
 /// Whether the message before the cursor is still the one that was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Proof {
+enum HistoryProof {
     #[default]
     Due,
     /// The last reply has shown it.
@@ -33,7 +34,7 @@ enum Proof {
 
 /// A reply that skipped the cursor.
 #[derive(Clone, Copy, Debug)]
-struct Jump {
+struct OffsetJump {
     /// Its first offset; `None` if it was empty although the log reports a later end.
     found: Option<u64>,
     /// It lacked the last message that was read.
@@ -42,14 +43,14 @@ struct Jump {
 
 /// What a reply means.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum PollOutcome {
     /// The records from the cursor on. Offsets between two of them are a hole.
     Records(Vec<Record>),
     CaughtUp,
     /// The next poll follows at once.
     Again,
     /// The same cursor, with the message before it.
-    Anchored(Cursor),
+    Anchored(PartitionCursor),
     /// The log ends before the cursor, which a starting or lagging server may show too.
     Short,
     /// The first message of a copy from the earliest one has this offset, or will have.
@@ -67,17 +68,17 @@ pub(super) enum Outcome {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Partition {
+pub(super) struct PartitionReader {
     /// When the next poll is due, and the number of the last one, which orders equal times.
     pub due: (Millis, u64),
     /// The end of the log, and the time up to which it counts every message.
     pub end: Option<(u64, Millis)>,
     /// Since when the log has been too short.
     pub short_since: Option<Millis>,
-    proof: Proof,
+    proof: HistoryProof,
     /// The message before a cursor that has none was polled.
     has_tried_anchor: bool,
-    jump: Option<Jump>,
+    jump: Option<OffsetJump>,
     /// An end that the log reports although it has no message from the cursor to it.
     vanished_end: Option<u64>,
     /// The new messages to ask for; `None` before the first reply.
@@ -86,13 +87,13 @@ pub(super) struct Partition {
     large: u64,
 }
 
-impl Partition {
-    pub fn due_at(due: (Millis, u64)) -> Partition {
-        Partition { due, ..Partition::default() }
+impl PartitionReader {
+    pub fn due_at(due: (Millis, u64)) -> PartitionReader {
+        PartitionReader { due, ..PartitionReader::default() }
     }
 
     /// The start and the count of the next poll.
-    pub fn poll(&self, cursor: Cursor) -> (PollFrom, u32) {
+    pub fn poll(&self, cursor: PartitionCursor) -> (PollFrom, u32) {
         let count = self.count.unwrap_or(FIRST_COUNT);
         match self.overlaps(cursor) {
             _ if self.jump.is_some() => (PollFrom::First, 1),
@@ -110,13 +111,13 @@ impl Partition {
 
     /// Has the next poll compare a large message too.
     pub fn doubt(&mut self) {
-        if self.proof == Proof::Assumed {
-            self.proof = Proof::Due;
+        if self.proof == HistoryProof::Assumed {
+            self.proof = HistoryProof::Due;
         }
     }
 
     /// The next poll asks for one new message. Returns false if the last one did.
-    pub fn narrow(&mut self, cursor: Cursor) -> bool {
+    pub fn narrow(&mut self, cursor: PartitionCursor) -> bool {
         if self.needs_anchor(cursor) {
             // A message that is not to be copied must not stop the source.
             self.has_tried_anchor = true;
@@ -126,7 +127,7 @@ impl Partition {
     }
 
     /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
-    pub fn handle_too_large(&mut self, cursor: Cursor, size: u64) -> bool {
+    pub fn handle_too_large(&mut self, cursor: PartitionCursor, size: u64) -> bool {
         if self.narrow(cursor) {
             return true;
         }
@@ -137,11 +138,11 @@ impl Partition {
     /// Interprets the reply to the poll that was sent at `asked_at`.
     pub fn handle_reply(
         &mut self,
-        cursor: Cursor,
+        cursor: PartitionCursor,
         (polled, records): (&Polled, Vec<Record>),
         asked_at: Millis,
         has_retention: bool,
-    ) -> Outcome {
+    ) -> PollOutcome {
         let first = records.first().map(Record::first_offset);
         let end = records.last().map(|last| end_of_reply(polled, last));
         let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
@@ -151,35 +152,36 @@ impl Partition {
         if self.needs_anchor(cursor) {
             self.has_tried_anchor = true;
             let seen = records.iter().flat_map(Record::messages).next();
-            let anchored = seen.as_ref().map(Cursor::after).filter(|it| it.next == cursor.next);
-            return anchored.map_or(Outcome::Again, Outcome::Anchored);
+            let anchored =
+                seen.as_ref().map(PartitionCursor::after).filter(|it| it.next == cursor.next);
+            return anchored.map_or(PollOutcome::Again, PollOutcome::Anchored);
         }
         self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
         let end = if self.vanished_end.is_some() { cursor.next } else { end };
         self.end = Some((end, asked_at));
         let (overlaps, proof) = (self.overlaps(cursor), self.proof);
         let asked = cursor.next - u64::from(overlaps);
-        self.proof = Proof::Assumed;
+        self.proof = HistoryProof::Assumed;
         match first {
             Some(first) if first < asked => {
-                Outcome::Wrong(format!("asked for offset {asked}, got {first}"))
+                PollOutcome::Wrong(format!("asked for offset {asked}, got {first}"))
             }
             Some(first) if first <= cursor.next => self.accept(cursor, records, end),
             None if end < cursor.next && cursor.basis != Basis::Configured => {
-                self.proof = Proof::Due;
-                Outcome::Short
+                self.proof = HistoryProof::Due;
+                PollOutcome::Short
             }
             None if end == 0 && cursor.basis == Basis::Earliest && self.vanished_end.is_none() => {
-                Outcome::Begins(0)
+                PollOutcome::Begins(0)
             }
-            None if end <= cursor.next => Outcome::CaughtUp,
-            _ if cursor.has_message() && !overlaps && proof != Proof::Fresh => {
-                self.proof = Proof::Due;
-                Outcome::Again
+            None if end <= cursor.next => PollOutcome::CaughtUp,
+            _ if cursor.has_message() && !overlaps && proof != HistoryProof::Fresh => {
+                self.proof = HistoryProof::Due;
+                PollOutcome::Again
             }
             found => {
-                self.jump = Some(Jump { found, lacks_last: overlaps });
-                Outcome::Again
+                self.jump = Some(OffsetJump { found, lacks_last: overlaps });
+                PollOutcome::Again
             }
         }
     }
@@ -196,74 +198,78 @@ impl Partition {
         }
     }
 
-    fn needs_anchor(&self, cursor: Cursor) -> bool {
+    fn needs_anchor(&self, cursor: PartitionCursor) -> bool {
         let is_unproven = cursor.basis == Basis::Reached && cursor.next > 0;
         is_unproven && !self.has_tried_anchor && self.jump.is_none()
     }
 
-    fn overlaps(&self, cursor: Cursor) -> bool {
-        let is_assumed = self.proof == Proof::Assumed && cursor.has_large_message();
-        cursor.has_message() && cursor.next > 0 && self.proof != Proof::Fresh && !is_assumed
+    fn overlaps(&self, cursor: PartitionCursor) -> bool {
+        let is_assumed = self.proof == HistoryProof::Assumed && cursor.has_large_message();
+        cursor.has_message() && cursor.next > 0 && self.proof != HistoryProof::Fresh && !is_assumed
     }
 
     /// Takes records that begin at the cursor, or with the message before it.
-    fn accept(&mut self, cursor: Cursor, records: Vec<Record>, end: u64) -> Outcome {
+    fn accept(&mut self, cursor: PartitionCursor, records: Vec<Record>, end: u64) -> PollOutcome {
         let first = records.iter().flat_map(Record::messages).next();
         if let Some(seen) = first.filter(|it| it.offset < cursor.next)
-            && Cursor::after(&seen) != cursor
+            && PartitionCursor::after(&seen) != cursor
         {
             let offset = seen.offset;
-            return Outcome::Lost(format!("offset {offset} holds another message than was read"));
+            return PollOutcome::Lost(format!(
+                "offset {offset} holds another message than was read"
+            ));
         }
         let new: Vec<Record> =
             records.into_iter().filter_map(|record| record.from_offset(cursor.next)).collect();
         if new.windows(2).any(|pair| pair[1].first_offset() < pair[0].next_offset()) {
-            return Outcome::Wrong("the offsets of a reply do not ascend".to_owned());
+            return PollOutcome::Wrong("the offsets of a reply do not ascend".to_owned());
         }
         if !new.is_empty() {
-            return Outcome::Records(new);
+            return PollOutcome::Records(new);
         }
         if end <= cursor.next {
-            return Outcome::CaughtUp;
+            return PollOutcome::CaughtUp;
         }
-        self.proof = Proof::Fresh;
-        Outcome::Again
+        self.proof = HistoryProof::Fresh;
+        PollOutcome::Again
     }
 
     /// Explains a jump by the `earliest` offset of the log.
     fn explain(
         &mut self,
-        cursor: Cursor,
-        Jump { found, lacks_last }: Jump,
+        cursor: PartitionCursor,
+        OffsetJump { found, lacks_last }: OffsetJump,
         (earliest, end): (Option<u64>, u64),
         has_retention: bool,
-    ) -> Outcome {
+    ) -> PollOutcome {
         let next = cursor.next;
         match (earliest, found) {
             (Some(earliest), _) if earliest > next => match cursor.basis {
-                Basis::Earliest => Outcome::Begins(earliest),
-                _ if next == 0 && is_first_after_crash(earliest) => Outcome::Hole(earliest),
-                _ if !is_first_after_crash(earliest) || has_retention => Outcome::Expired(earliest),
-                Basis::Message { .. } => Outcome::Lost(format!(
+                Basis::Earliest => PollOutcome::Begins(earliest),
+                _ if next == 0 && is_first_after_crash(earliest) => PollOutcome::Hole(earliest),
+                _ if !is_first_after_crash(earliest) || has_retention => {
+                    PollOutcome::Expired(earliest)
+                }
+                Basis::Message { .. } => PollOutcome::Lost(format!(
                     "the log begins at offset {earliest} as after a crash, and retention cannot \
                      have removed the messages that were read"
                 )),
-                _ => Outcome::Hole(earliest),
+                _ => PollOutcome::Hole(earliest),
             },
-            (Some(earliest), _) if earliest == next => Outcome::Short,
-            (Some(_), Some(found)) if lacks_last => Outcome::Lost(format!(
+            (Some(earliest), _) if earliest == next => PollOutcome::Short,
+            (Some(_), Some(found)) if lacks_last => PollOutcome::Lost(format!(
                 "the log skips to offset {found}, and the message that was read at offset {} is \
                  gone",
                 next - 1
             )),
-            (Some(_), Some(found)) => Outcome::Hole(found),
-            (Some(_), None) if lacks_last => Outcome::Short,
+            (Some(_), Some(found)) => PollOutcome::Hole(found),
+            (Some(_), None) if lacks_last => PollOutcome::Short,
             // The cursor stays: a server that is starting may yet return these messages.
             (_, None) if end > next => {
                 self.vanished_end = Some(end);
-                Outcome::Vanished(end)
+                PollOutcome::Vanished(end)
             }
-            _ => Outcome::Short,
+            _ => PollOutcome::Short,
         }
     }
 }

@@ -20,7 +20,7 @@ const MAX_SHOWN: usize = 16;
 
 /// The position in one partition. The default is that of a new partition.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Cursor {
+pub(super) struct PartitionCursor {
     pub next: u64,
     pub basis: Basis,
 }
@@ -42,16 +42,19 @@ pub(super) enum Basis {
     Since(u64),
 }
 
-impl Cursor {
-    pub fn reached(next: u64) -> Cursor {
-        Cursor { next, basis: Basis::Reached }
+impl PartitionCursor {
+    pub fn reached(next: u64) -> PartitionCursor {
+        PartitionCursor { next, basis: Basis::Reached }
     }
 
-    pub fn after(message: &MessageView<'_>) -> Cursor {
+    pub fn after(message: &MessageView<'_>) -> PartitionCursor {
         let id = (message.id >> 64) as u64 ^ message.id as u64;
         let hash = fingerprint(message).hash ^ id ^ message.origin_timestamp.rotate_left(32);
         let is_large = message.payload.len() + message.user_headers.len() > MAX_OVERLAP_BYTES;
-        Cursor { next: message.offset.saturating_add(1), basis: Basis::Message { hash, is_large } }
+        PartitionCursor {
+            next: message.offset.saturating_add(1),
+            basis: Basis::Message { hash, is_large },
+        }
     }
 
     pub fn has_message(self) -> bool {
@@ -71,7 +74,7 @@ pub(super) struct TopicPosition {
     pub is_started: bool,
     /// Microseconds since the Unix epoch; `None` until the topic has been seen.
     pub created_at: Option<u64>,
-    pub partitions: BTreeMap<u32, Cursor>,
+    pub partitions: BTreeMap<u32, PartitionCursor>,
 }
 
 impl TopicPosition {
@@ -80,11 +83,12 @@ impl TopicPosition {
         (self.is_started, self.created_at) = (true, info.map(|info| info.created_at));
         for row in info.iter().flat_map(|info| &info.partitions) {
             self.partitions.entry(row.id).or_insert(match plan.initial_offset {
-                InitialOffset::Earliest => {
-                    Cursor { next: 0, basis: plan.start_time.map_or(Basis::Earliest, Basis::Since) }
-                }
-                InitialOffset::Latest => Cursor::reached(row.end()),
-                InitialOffset::At(next) => Cursor { next, basis: Basis::Configured },
+                InitialOffset::Earliest => PartitionCursor {
+                    next: 0,
+                    basis: plan.start_time.map_or(Basis::Earliest, Basis::Since),
+                },
+                InitialOffset::Latest => PartitionCursor::reached(row.end()),
+                InitialOffset::At(next) => PartitionCursor { next, basis: Basis::Configured },
             });
         }
     }
@@ -92,7 +96,7 @@ impl TopicPosition {
 
 /// Topics that are no longer configured stay, so that they continue if they are listed again.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
-pub(super) struct Position {
+pub(super) struct MirrorPosition {
     pub topics: Vec<TopicPosition>,
     /// The offsets that retention removed before they were read.
     pub expired: u64,
@@ -101,7 +105,7 @@ pub(super) struct Position {
     pub read: u64,
 }
 
-impl Position {
+impl MirrorPosition {
     /// The index of a topic, which is added if it is new.
     pub fn place(&mut self, name: &TopicName) -> usize {
         let is_it = |it: &TopicPosition| *it.stream == *name.stream && *it.topic == *name.topic;
@@ -112,7 +116,7 @@ impl Position {
         })
     }
 
-    pub fn cursor(&self, place: usize, partition: u32) -> Cursor {
+    pub fn cursor(&self, place: usize, partition: u32) -> PartitionCursor {
         self.topics[place].partitions.get(&partition).copied().unwrap_or_default()
     }
 
@@ -121,7 +125,7 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for MirrorPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cursors = self.topics.iter().flat_map(|topic| {
             topic.partitions.iter().map(move |(id, cursor)| (topic, id, cursor.next))
@@ -151,9 +155,9 @@ pub(crate) fn import(plan: &RoutedMirrorPlan, bytes: &[u8]) -> Result<Checkpoint
         ));
     };
     let offsets = crate::ingest::import::mirror_offsets(bytes)?.into_iter();
-    let mut position = Position::default();
+    let mut position = MirrorPosition::default();
     let place = position.place(&topic.upstream);
     position.topics[place].partitions =
-        offsets.map(|(id, next)| (id, Cursor::reached(next))).collect();
+        offsets.map(|(id, next)| (id, PartitionCursor::reached(next))).collect();
     Ok(position.checkpoint())
 }

@@ -141,7 +141,7 @@ impl Rig {
     /// Polls the source, and notes the messages of its page that the position has passed.
     fn poll(&mut self) -> Result<(), SourceError> {
         let mut page_ids = Vec::new();
-        if let Stage::Received(page) = &self.source.stage {
+        if let RequestStage::Received(page) = &self.source.stage {
             page_ids.extend(page.records.iter().flat_map(wire::Record::messages).map(|it| it.id));
         }
         let before = self.producer.open_messages();
@@ -378,7 +378,7 @@ fn the_offsets_of_iggys_connector_are_continued() {
 #[test]
 fn another_message_with_the_same_offset_and_id_has_another_position() {
     let topic = TopicName::new("s", "t");
-    let position = |view| Copied { topic: &topic, key: "0", view }.position();
+    let position = |view| UpstreamMessage { topic: &topic, key: "0", view }.position();
     let view =
         MessageView { offset: 5, id: 7, origin_timestamp: 1, payload: b"old", user_headers: &[] };
     let others = [

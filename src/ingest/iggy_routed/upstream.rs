@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::advice::{describe_hole, refusal, report};
-use super::follow::{Follow, Progress};
+use super::follow::{Follow, FollowProgress};
 use super::io::{LinkAnswer, LinkRequest};
-use super::partition::{Outcome, Partition};
-use super::position::{Basis, Cursor, Position, TopicPosition};
+use super::partition::{PartitionReader, PollOutcome};
+use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use crate::batch::TopicName;
 use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
@@ -27,7 +27,7 @@ const MAX_PARTITIONS: usize = 16_384;
 
 /// A request. A topic goes by its index in the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum UpstreamRequest {
     Roster,
     Lookup(usize),
     CreateStream(usize),
@@ -38,7 +38,7 @@ pub(super) enum Step {
 }
 
 /// The messages of one reply that are not appended yet.
-pub(super) struct Page {
+pub(super) struct PolledPage {
     pub topic: usize,
     pub partition: u32,
     pub records: VecDeque<Record>,
@@ -46,9 +46,9 @@ pub(super) struct Page {
 }
 
 /// What an answer leaves for the source to do.
-pub(super) enum Effect {
+pub(super) enum AnswerEffect {
     None,
-    Page(Page),
+    Page(PolledPage),
     /// The position has changed without a message.
     Moved,
     /// The topic at this place has its starting point, which every earlier position takes too.
@@ -56,14 +56,14 @@ pub(super) enum Effect {
 }
 
 #[derive(Default)]
-struct Topic {
+struct UpstreamTopic {
     /// The index in the position.
     place: usize,
     lookup_at: Millis,
     /// The step that is due at `lookup_at` in place of the lookup, while the topic is created.
-    creation: Option<Step>,
+    creation: Option<UpstreamRequest>,
     /// Empty while the topic is not there.
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionReader>,
     /// Why it is not, once it was looked up.
     absence: Option<String>,
     has_retention: bool,
@@ -75,9 +75,9 @@ struct Topic {
 }
 
 /// What the current session knows. Each start of the source begins with a new one.
-pub(super) struct Upstream {
+pub(super) struct UpstreamSession {
     plan: Arc<RoutedMirrorPlan>,
-    topics: Vec<Topic>,
+    topics: Vec<UpstreamTopic>,
     /// Whether the cluster has several nodes, so that the one that answers may lag.
     may_lag: Option<bool>,
     polls: u64,
@@ -85,11 +85,12 @@ pub(super) struct Upstream {
     has_followed: bool,
 }
 
-impl Upstream {
-    pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut Position) -> Upstream {
+impl UpstreamSession {
+    pub fn new(plan: Arc<RoutedMirrorPlan>, position: &mut MirrorPosition) -> UpstreamSession {
         let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
-        let topics = places.map(|place| Topic { place, ..Topic::default() }).collect();
-        Upstream { plan, topics, may_lag: None, polls: 0, has_followed: false }
+        let topics =
+            places.map(|place| UpstreamTopic { place, ..UpstreamTopic::default() }).collect();
+        UpstreamSession { plan, topics, may_lag: None, polls: 0, has_followed: false }
     }
 
     pub fn place(&self, topic: usize) -> usize {
@@ -97,16 +98,17 @@ impl Upstream {
     }
 
     /// The request that has been due for the longest time, and that time.
-    pub fn next(&self) -> (Millis, Step) {
-        let mut next = ((Millis::NEVER, 0), Step::Roster);
+    pub fn next(&self) -> (Millis, UpstreamRequest) {
+        let mut next = ((Millis::NEVER, 0), UpstreamRequest::Roster);
         if self.may_lag.is_none() {
-            return (Millis(0), Step::Roster);
+            return (Millis(0), UpstreamRequest::Roster);
         }
         for (index, topic) in self.topics.iter().enumerate() {
-            let polls =
-                (0..).zip(&topic.partitions).map(|(id, it)| (it.due, Step::Poll(index, id)));
-            let follow = topic.follow.as_ref().map(|_| Step::Follow(index));
-            let lookup = follow.or(topic.creation).unwrap_or(Step::Lookup(index));
+            let polls = (0..)
+                .zip(&topic.partitions)
+                .map(|(id, it)| (it.due, UpstreamRequest::Poll(index, id)));
+            let follow = topic.follow.as_ref().map(|_| UpstreamRequest::Follow(index));
+            let lookup = follow.or(topic.creation).unwrap_or(UpstreamRequest::Lookup(index));
             for step in [((topic.lookup_at, 0), lookup)].into_iter().chain(polls) {
                 next = if step.0 < next.0 { step } else { next };
             }
@@ -115,10 +117,12 @@ impl Upstream {
     }
 
     /// The limit on the reply, in bytes.
-    pub fn limit(&self, step: Step) -> u64 {
+    pub fn limit(&self, step: UpstreamRequest) -> u64 {
         match step {
-            Step::Poll(topic, id) => self.topics[topic].partitions[id as usize].limit(USUAL_REPLY),
-            Step::Follow(topic) => {
+            UpstreamRequest::Poll(topic, id) => {
+                self.topics[topic].partitions[id as usize].limit(USUAL_REPLY)
+            }
+            UpstreamRequest::Follow(topic) => {
                 self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, |it| it.limit(USUAL_REPLY))
             }
             _ => USUAL_REPLY,
@@ -126,8 +130,8 @@ impl Upstream {
     }
 
     /// The request is about to be sent. Anything can have happened upstream during a stall.
-    pub fn handle_sending(&mut self, step: Step, now: Millis) {
-        let Step::Poll(topic, id) = step else { return };
+    pub fn handle_sending(&mut self, step: UpstreamRequest, now: Millis) {
+        let UpstreamRequest::Poll(topic, id) = step else { return };
         let longest = self.plan.poll_interval + STALL;
         let partition = self.partition(topic, id);
         if partition.end.is_some_and(|(_, asked_at)| now.since(asked_at) > longest) {
@@ -135,25 +139,25 @@ impl Upstream {
         }
     }
 
-    pub fn request(&self, step: Step, position: &Position) -> LinkRequest {
+    pub fn request(&self, step: UpstreamRequest, position: &MirrorPosition) -> LinkRequest {
         let ask = |request| LinkRequest::Ask(request, self.limit(step) as u32);
-        let (Step::Lookup(index)
-        | Step::CreateStream(index)
-        | Step::CreateTopic(index)
-        | Step::Follow(index)
-        | Step::Poll(index, _)) = step
+        let (UpstreamRequest::Lookup(index)
+        | UpstreamRequest::CreateStream(index)
+        | UpstreamRequest::CreateTopic(index)
+        | UpstreamRequest::Follow(index)
+        | UpstreamRequest::Poll(index, _)) = step
         else {
             return ask(Request::ClusterMetadata);
         };
         let TopicName { stream, topic } = self.name(index).clone();
         let partition = match step {
-            Step::Poll(_, partition) => partition,
-            Step::CreateStream(_) => return ask(Request::CreateStream { stream }),
-            Step::CreateTopic(_) => {
+            UpstreamRequest::Poll(_, partition) => partition,
+            UpstreamRequest::CreateStream(_) => return ask(Request::CreateStream { stream }),
+            UpstreamRequest::CreateTopic(_) => {
                 let options = Vec::new();
                 return ask(Request::CreateTopic { stream, topic, partitions: 1, options });
             }
-            Step::Roster | Step::Lookup(_) | Step::Follow(_) => {
+            UpstreamRequest::Roster | UpstreamRequest::Lookup(_) | UpstreamRequest::Follow(_) => {
                 return ask(match self.topics[index].follow.as_ref().and_then(Follow::poll) {
                     Some((partition, from, count)) => {
                         Request::Poll { stream, topic, partition, from, count }
@@ -172,7 +176,7 @@ impl Upstream {
     }
 
     /// The offsets from `position` to the ends, and the time up to which they count every message.
-    pub fn lag(&self, position: &Position) -> Option<(u64, Millis)> {
+    pub fn lag(&self, position: &MirrorPosition) -> Option<(u64, Millis)> {
         let (mut lag, mut as_of) = (0_u64, Millis::NEVER);
         for topic in &self.topics {
             topic.partitions.first()?;
@@ -205,72 +209,72 @@ impl Upstream {
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        position: &mut Position,
-        (step, asked_at): (Step, Millis),
+        position: &mut MirrorPosition,
+        (step, asked_at): (UpstreamRequest, Millis),
         answer: LinkAnswer,
-    ) -> Result<Effect, SourceError> {
+    ) -> Result<AnswerEffect, SourceError> {
+        use UpstreamRequest::{CreateStream, CreateTopic, Follow, Lookup, Poll, Roster};
         match (step, answer) {
             (_, LinkAnswer::Failed(reason, detail)) => {
                 return Err(SourceError::Retry(reason, detail));
             }
-            (Step::Follow(topic), it) => return self.handle_followed(cx, position, topic, it),
-            (Step::Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
+            (Follow(topic), answer) => return self.handle_followed(cx, position, topic, answer),
+            (Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
                 self.may_lag = Some(nodes.len() > 1);
             }
-            (Step::Roster, LinkAnswer::Refused(error)) if error.is_passing() => {
+            (Roster, LinkAnswer::Refused(error)) if error.is_passing() => {
                 return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
             }
-            (Step::Roster, _) => self.may_lag = Some(self.plan.from.addresses.len() > 1),
+            (Roster, _) => self.may_lag = Some(self.plan.from.addresses.len() > 1),
             // The stream may exist. After any other refusal the topic is refused too.
-            (Step::CreateStream(topic), _) => {
-                self.topics[topic].creation = Some(Step::CreateTopic(topic));
+            (CreateStream(topic), _) => {
+                self.topics[topic].creation = Some(CreateTopic(topic));
             }
-            (Step::CreateTopic(topic), LinkAnswer::Refused(error)) => {
+            (CreateTopic(topic), LinkAnswer::Refused(error)) => {
                 let name = self.name(topic);
                 let why = format!("upstream topic {name} could not be created: {error}");
                 let topic = &mut self.topics[topic];
                 (topic.creation, topic.absence) = (None, Some(why));
                 topic.lookup_at = cx.now.mono + self.plan.discovery_interval;
             }
-            (Step::CreateTopic(topic), _) => self.topics[topic].creation = None,
-            (Step::Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
+            (CreateTopic(topic), _) => self.topics[topic].creation = None,
+            (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
                 return self.handle_lookup(cx, position, topic, info.as_ref());
             }
-            (Step::Poll(topic, id), LinkAnswer::Reply(Reply::Polled(polled))) => {
+            (Poll(topic, id), LinkAnswer::Reply(Reply::Polled(polled))) => {
                 return self.handle_polled(cx, position, (topic, id, asked_at), &polled);
             }
-            (Step::Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
-                position.topics[self.place(topic)].partitions.insert(id, Cursor::reached(offset));
-                return Ok(Effect::Moved);
+            (Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
+                let partitions = &mut position.topics[self.place(topic)].partitions;
+                partitions.insert(id, PartitionCursor::reached(offset));
+                return Ok(AnswerEffect::Moved);
             }
-            (Step::Poll(topic, id), LinkAnswer::Offset(None)) => {
+            (Poll(topic, id), LinkAnswer::Offset(None)) => {
                 let due = (cx.now.mono + self.plan.poll_interval, self.polls);
                 let partition = self.partition(topic, id);
                 (partition.due, partition.end) = (due, Some((0, asked_at)));
                 partition.short_since = None;
             }
-            (Step::Poll(topic, id), LinkAnswer::TooLarge(size)) => {
+            (Poll(topic, id), LinkAnswer::TooLarge(size)) => {
                 let cursor = position.cursor(self.place(topic), id);
                 if !self.partition(topic, id).handle_too_large(cursor, size.into()) {
                     let why = format!("a message of {size} bytes exceeds every frame");
-                    return Err(SourceError::BadMessage(
-                        reason::ROUTED_BAD_RECORD,
-                        self.about(topic, id, &why),
-                    ));
+                    let detail = self.about(topic, id, &why);
+                    return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
                 }
             }
-            (Step::Poll(topic, id), LinkAnswer::Refused(error)) if error.is_not_found() => {
+            (Poll(topic, id), LinkAnswer::Refused(error)) if error.is_not_found() => {
                 self.wait(cx.now.mono, topic, id);
             }
-            (Step::Lookup(topic) | Step::Poll(topic, _), LinkAnswer::Refused(error)) => {
+            (Lookup(topic) | Poll(topic, _), LinkAnswer::Refused(error)) => {
                 return Err(refusal(self.name(topic), error));
             }
-            (Step::Lookup(topic) | Step::Poll(topic, _), _) => {
+            (Lookup(topic) | Poll(topic, _), _) => {
                 let detail = format!("{}: the reply does not fit the request", self.name(topic));
                 return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
             }
         }
-        Ok(Effect::None)
+        Ok(AnswerEffect::None)
     }
 
     /// Searches for the position if `info` shows another topic than the one that was read. Returns
@@ -281,14 +285,14 @@ impl Upstream {
         saved: &mut TopicPosition,
         index: usize,
         info: &TopicInfo,
-    ) -> Option<Effect> {
+    ) -> Option<AnswerEffect> {
         let is_other = saved.created_at.is_some_and(|known| known != info.created_at);
         let has_failed = self.topics[index].no_copy.is_some_and(|(at, _)| at == info.created_at);
         if !is_other || has_failed {
             return None;
         }
         let (follow, now) = (Follow::new(saved, info.created_at), cx.now.mono);
-        let is_open = |topic: &Topic| topic.follow.is_some() || !topic.is_looked_up;
+        let is_open = |topic: &UpstreamTopic| topic.follow.is_some() || !topic.is_looked_up;
         // Without a message to look for, the source's other topics decide.
         let (follow, due) = match follow.poll() {
             Some(_) => (Some(follow), now),
@@ -303,36 +307,38 @@ impl Upstream {
         let topic = &mut self.topics[index];
         (topic.follow, topic.lookup_at, topic.absence) = (follow, due, Some(why));
         topic.partitions.clear();
-        Some(Effect::None)
+        Some(AnswerEffect::None)
     }
 
     fn handle_followed(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        position: &mut Position,
+        position: &mut MirrorPosition,
         index: usize,
         answer: LinkAnswer,
-    ) -> Result<Effect, SourceError> {
+    ) -> Result<AnswerEffect, SourceError> {
         let topic = &mut self.topics[index];
         topic.lookup_at = cx.now.mono;
-        let Some(mut follow) = topic.follow.take() else { return Ok(Effect::None) };
+        let Some(mut follow) = topic.follow.take() else { return Ok(AnswerEffect::None) };
         let progress = match answer {
             LinkAnswer::Reply(Reply::Polled(polled)) => follow.handle_reply(&polled, USUAL_REPLY),
             LinkAnswer::TooLarge(size) => follow.handle_too_large(size.into()),
             LinkAnswer::Refused(error) if !error.is_not_found() => {
                 return Err(refusal(self.name(index), error));
             }
-            _ => Progress::Missing(follow.poll().map_or(0, |(partition, ..)| partition)),
+            _ => FollowProgress::Missing(follow.poll().map_or(0, |(partition, ..)| partition)),
         };
         match progress {
-            Progress::Searching => topic.follow = Some(follow),
-            Progress::Missing(partition) => topic.no_copy = Some((follow.created_at, partition)),
-            Progress::Found => {
+            FollowProgress::Searching => topic.follow = Some(follow),
+            FollowProgress::Missing(partition) => {
+                topic.no_copy = Some((follow.created_at, partition))
+            }
+            FollowProgress::Found => {
                 let saved = &mut position.topics[topic.place];
                 return Ok(self.carry_over(cx, saved, index, follow));
             }
         }
-        Ok(Effect::None)
+        Ok(AnswerEffect::None)
     }
 
     /// Continues in the topic that was searched, after another lookup.
@@ -342,7 +348,7 @@ impl Upstream {
         saved: &mut TopicPosition,
         index: usize,
         Follow { created_at, found, .. }: Follow,
-    ) -> Effect {
+    ) -> AnswerEffect {
         cx.warn(format!(
             "{} is now the topic created at {}; it is read from after the last message that was \
              read before",
@@ -352,16 +358,16 @@ impl Upstream {
         (saved.created_at, saved.partitions, self.has_followed) = (Some(created_at), found, true);
         self.topics[index].partitions.clear();
         self.topics[index].lookup_at = cx.now.mono;
-        Effect::Moved
+        AnswerEffect::Moved
     }
 
     fn handle_lookup(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        position: &mut Position,
+        position: &mut MirrorPosition,
         index: usize,
         info: Option<&TopicInfo>,
-    ) -> Result<Effect, SourceError> {
+    ) -> Result<AnswerEffect, SourceError> {
         let (name, place) = (self.name(index).clone(), self.place(index));
         self.topics[index].lookup_at = cx.now.mono + self.plan.discovery_interval;
         self.topics[index].is_looked_up = true;
@@ -387,12 +393,13 @@ impl Upstream {
         let is_new = info.is_none() && saved.created_at.is_none();
         if is_new && self.plan.on_missing_upstream == OnMissingUpstream::Create {
             let topic = &mut self.topics[index];
-            (topic.creation, topic.lookup_at) = (Some(Step::CreateStream(index)), cx.now.mono);
+            (topic.creation, topic.lookup_at) =
+                (Some(UpstreamRequest::CreateStream(index)), cx.now.mono);
         }
-        let mut effect = Effect::None;
+        let mut effect = AnswerEffect::None;
         if !saved.is_started {
             saved.start(&self.plan, info);
-            effect = Effect::Started(place);
+            effect = AnswerEffect::Started(place);
         }
         let Some(info) = info.filter(|_| absence.is_none()) else {
             self.topics[index].partitions.clear();
@@ -405,7 +412,7 @@ impl Upstream {
                 saved.partitions.clear();
                 self.topics[index].partitions.clear();
             }
-            (saved.created_at, effect) = (Some(info.created_at), Effect::Moved);
+            (saved.created_at, effect) = (Some(info.created_at), AnswerEffect::Moved);
         }
         let (topic, count) = (&mut self.topics[index], info.partitions.len());
         if count < topic.partitions.len() {
@@ -416,7 +423,7 @@ impl Upstream {
             );
         }
         let due = (cx.now.mono, 0);
-        topic.partitions.resize_with(count, || Partition::due_at(due));
+        topic.partitions.resize_with(count, || PartitionReader::due_at(due));
         topic.has_retention = info.may_have_removed_any(cx.now.wall);
         if self.topics.iter().map(|it| it.partitions.len()).sum::<usize>() > MAX_PARTITIONS {
             let detail = format!("more than {MAX_PARTITIONS} partitions; split the source");
@@ -428,17 +435,17 @@ impl Upstream {
     fn handle_polled(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        position: &mut Position,
+        position: &mut MirrorPosition,
         (topic, id, asked_at): (usize, u32, Millis),
         polled: &Polled,
-    ) -> Result<Effect, SourceError> {
+    ) -> Result<AnswerEffect, SourceError> {
         let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
         let cursor = position.cursor(place, id);
         let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
         let records = match polled.scan(verify) {
             Ok(records) => records,
             // The messages before the bad one are delivered first.
-            Err(_) if self.partition(topic, id).narrow(cursor) => return Ok(Effect::None),
+            Err(_) if self.partition(topic, id).narrow(cursor) => return Ok(AnswerEffect::None),
             Err(error) => {
                 let detail = self.about(topic, id, &error.to_string());
                 return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
@@ -448,27 +455,27 @@ impl Upstream {
         let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
         let partition = self.partition(topic, id);
         let outcome = partition.handle_reply(cursor, (polled, records), asked_at, has_retention);
-        if matches!(outcome, Outcome::Records(_) | Outcome::CaughtUp) {
+        if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
             partition.measure(polled, USUAL_REPLY);
         }
-        if !matches!(outcome, Outcome::Short | Outcome::Again) {
+        if !matches!(outcome, PollOutcome::Short | PollOutcome::Again) {
             partition.short_since = None;
         }
-        let is_idle = matches!(outcome, Outcome::CaughtUp | Outcome::Vanished(_));
+        let is_idle = matches!(outcome, PollOutcome::CaughtUp | PollOutcome::Vanished(_));
         partition.due = (if is_idle { now + pause } else { now }, number);
-        if let Outcome::Records(records) = outcome {
+        if let PollOutcome::Records(records) = outcome {
             let (records, bytes) = (records.into(), polled.body_len());
-            return Ok(Effect::Page(Page { topic, partition: id, records, bytes }));
+            return Ok(AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes }));
         }
-        let is_gap = matches!(outcome, Outcome::Expired(_));
+        let is_gap = matches!(outcome, PollOutcome::Expired(_));
         let Some(moved) = self.apply_policy(cx, (topic, id), cursor, outcome)? else {
-            return Ok(Effect::None);
+            return Ok(AnswerEffect::None);
         };
         if is_gap {
             position.expired = position.expired.saturating_add(moved.next - cursor.next);
         }
         position.topics[place].partitions.insert(id, moved);
-        Ok(Effect::Moved)
+        Ok(AnswerEffect::Moved)
     }
 
     /// Where the cursor moves after a reply without usable messages.
@@ -476,44 +483,46 @@ impl Upstream {
         &mut self,
         cx: &mut SourceCtx<'_>,
         (topic, id): (usize, u32),
-        cursor: Cursor,
-        outcome: Outcome,
-    ) -> Result<Option<Cursor>, SourceError> {
+        cursor: PartitionCursor,
+        outcome: PollOutcome,
+    ) -> Result<Option<PartitionCursor>, SourceError> {
         let next = cursor.next;
         let lost = match outcome {
-            Outcome::Records(_) | Outcome::CaughtUp | Outcome::Again => return Ok(None),
-            Outcome::Anchored(cursor) => return Ok(Some(cursor)),
-            Outcome::Begins(offset) => return Ok(Some(Cursor::reached(offset))),
-            Outcome::Hole(offset) => {
-                cx.warn(self.about(topic, id, &describe_hole(next, offset)));
-                return Ok(Some(Cursor::reached(offset)));
+            PollOutcome::Records(_) | PollOutcome::CaughtUp | PollOutcome::Again => {
+                return Ok(None);
             }
-            Outcome::Expired(earliest) => {
+            PollOutcome::Anchored(cursor) => return Ok(Some(cursor)),
+            PollOutcome::Begins(offset) => return Ok(Some(PartitionCursor::reached(offset))),
+            PollOutcome::Hole(offset) => {
+                cx.warn(self.about(topic, id, &describe_hole(next, offset)));
+                return Ok(Some(PartitionCursor::reached(offset)));
+            }
+            PollOutcome::Expired(earliest) => {
                 return self.skip_expired(cx, (topic, id), next, earliest).map(Some);
             }
-            Outcome::Vanished(_) if cursor.basis == Basis::Earliest => return Ok(None),
-            Outcome::Vanished(end) => {
+            PollOutcome::Vanished(_) if cursor.basis == Basis::Earliest => return Ok(None),
+            PollOutcome::Vanished(end) => {
                 let why =
                     format!("the log ends at {end}, but has no message from offset {next} on");
                 report(cx, (reason::OFFSET_EXPIRED.code, 1), self.about(topic, id, &why));
                 return Ok(None);
             }
-            Outcome::Wrong(why) => {
+            PollOutcome::Wrong(why) => {
                 let detail = self.about(topic, id, &why);
                 return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
             }
-            Outcome::Short => {
+            PollOutcome::Short => {
                 let waited = cx.now.mono.since(self.wait(cx.now.mono, topic, id));
                 if waited < self.plan.reset_grace || self.may_lag == Some(true) {
                     return Ok(None);
                 }
                 format!("the log no longer reaches offset {next}")
             }
-            Outcome::Lost(why) => why,
+            PollOutcome::Lost(why) => why,
         };
         self.allow_restart(cx, reason::ROUTED_HISTORY_LOST, self.about(topic, id, &lost))?;
-        *self.partition(topic, id) = Partition::due_at((cx.now.mono, self.polls));
-        Ok(Some(Cursor::default()))
+        *self.partition(topic, id) = PartitionReader::due_at((cx.now.mono, self.polls));
+        Ok(Some(PartitionCursor::default()))
     }
 
     fn skip_expired(
@@ -522,7 +531,7 @@ impl Upstream {
         (topic, id): (usize, u32),
         next: u64,
         earliest: u64,
-    ) -> Result<Cursor, SourceError> {
+    ) -> Result<PartitionCursor, SourceError> {
         let last = earliest - 1;
         let why = format!("retention removed offsets {next} to {last} before they were copied");
         let detail = self.about(topic, id, &why);
@@ -532,11 +541,11 @@ impl Upstream {
                 return Err(SourceError::BadMessage(reason::OFFSET_EXPIRED, detail));
             }
             (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => {
-                Cursor::reached(earliest)
+                PartitionCursor::reached(earliest)
             }
-            (_, InitialOffset::Latest) => Cursor::reached(end.max(earliest)),
+            (_, InitialOffset::Latest) => PartitionCursor::reached(end.max(earliest)),
             (_, InitialOffset::At(at)) => {
-                Cursor { next: at.max(earliest), basis: Basis::Configured }
+                PartitionCursor { next: at.max(earliest), basis: Basis::Configured }
             }
         };
         let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
@@ -577,7 +586,7 @@ impl Upstream {
         *partition.short_since.get_or_insert(now)
     }
 
-    fn partition(&mut self, topic: usize, id: u32) -> &mut Partition {
+    fn partition(&mut self, topic: usize, id: u32) -> &mut PartitionReader {
         &mut self.topics[topic].partitions[id as usize]
     }
 

@@ -1,7 +1,7 @@
 //! Applies `on_bad_record` to a message that cannot be copied.
 //!
 //! ```text
-//! a verdict on the message at the position ─▶ dead letter, if configured ─▶ gap saved ─▶ resume
+//! the message at the position is rejected ─▶ dead letter, if configured ─▶ gap saved ─▶ resume
 //! ```
 //!
 //! Messages that are skipped with no copy between them form a *series*, which has one gap record.
@@ -9,10 +9,11 @@
 //! when it grows to [`MOST_IN_A_ROW`], and when a message was skipped for the destination's silence
 //! and the next one gets no answer either. In both cases the fault is not in the messages.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
-use super::dead_letter::{DeadLetters, Progress};
-use super::parts::{Flow, Parts, Transition, fail};
+use super::dead_letter::{DeadLetterProgress, DeadLetters};
+use super::parts::{FeedParts, Flow, Transition, fail};
 use crate::config::BadRecordPolicy;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{Failure, Output};
@@ -20,268 +21,304 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
-/// The longest series. One more bad message stops the feed at the first of them.
+/// The most messages that are skipped in a row. One more bad message undoes the series and stops
+/// the feed at its first message.
 const MOST_IN_A_ROW: u64 = 100;
-/// How often a message is refused by itself before it counts as bad. It is read anew each time.
+/// A message counts as bad after the destination has refused it this many times in a send of its
+/// own. It is read from upstream again for each attempt.
 const REFUSALS: u32 = 2;
-/// The same for resets, after the three that show a message to be too large.
+/// A message counts as bad after this many connection resets, counted from when the first three
+/// have shown it to be too large.
 const RESETS: u32 = 3;
 
 /// Why a message cannot be copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    /// It fails its checks when it is read.
+pub(super) enum BadRecordCause {
+    /// The message fails its checksum or its framing when it is read.
     Corrupt,
-    /// It fits no buffer or frame, or the destination refuses its size with a code.
+    /// The message fits no buffer or frame, or the destination refuses its size with an error code.
     TooLarge,
-    /// The destination closes the connection on it, as on a frame above its limit.
+    /// The destination closes the connection when the message is sent, as it does for a frame above
+    /// its limit.
     Reset,
-    /// The destination refuses its content with a code.
+    /// The destination refuses the message's content with an error code.
     Refused,
-    /// The destination never answers it, and takes other messages.
+    /// The destination never answers a send of the message, although it acks other messages.
     Unanswered,
 }
 
-impl Cause {
-    /// The value of a dead letter's header.
+impl BadRecordCause {
+    /// The value of the header `tidegate.reason` in a dead letter.
     pub fn code(self) -> &'static str {
         match self {
-            Cause::Corrupt => "corrupt",
-            Cause::TooLarge | Cause::Reset => "too_large",
-            Cause::Refused => "refused",
-            Cause::Unanswered => "unanswered",
+            BadRecordCause::Corrupt => "corrupt",
+            BadRecordCause::TooLarge | BadRecordCause::Reset => "too_large",
+            BadRecordCause::Refused => "refused",
+            BadRecordCause::Unanswered => "unanswered",
         }
     }
 }
 
+/// The decision to skip one message. It applies only while the feed is at this epoch and offset.
 #[derive(Clone, Debug)]
-pub(super) struct Verdict {
+pub(super) struct PendingSkip {
     epoch: u64,
     pub offset: u64,
-    pub cause: Cause,
+    pub cause: BadRecordCause,
     pub detail: String,
 }
 
+/// Messages that were skipped with no copy between them.
 #[derive(Clone, Debug)]
-struct Series {
+struct SkipSeries {
     epoch: u64,
     offsets: Range<u64>,
-    /// One of them was skipped although no server had blamed it.
+    /// Whether one of the messages was skipped because of a reset or a missing reply, and not
+    /// because of an error that names it.
     is_inferred: bool,
 }
 
-/// How often something has happened at one offset.
+/// Counts how often something has happened at one offset. The count starts again at another offset.
 #[derive(Clone, Copy, Debug, Default)]
-struct Tally {
+struct OffsetTally {
     offset: u64,
     count: u32,
 }
 
-impl Tally {
+impl OffsetTally {
     fn add(&mut self, offset: u64) -> u32 {
         let before = if self.offset == offset { self.count } else { 0 };
-        *self = Tally { offset, count: before.saturating_add(1) };
+        *self = OffsetTally { offset, count: before.saturating_add(1) };
         self.count
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct BadRecords {
-    /// The policy is not `fail`.
-    pub skips: bool,
-    letters: Option<Box<DeadLetters>>,
-    verdict: Option<Box<Verdict>>,
-    series: Option<Series>,
-    refusals: Tally,
-    resets: Tally,
-    /// The series that were taken back to an offset, and the verdicts on it since.
-    retractions: Tally,
-    ignored: Tally,
+    /// Whether `on_bad_record` allows skipping, that is, whether it is not `fail`.
+    pub may_skip: bool,
+    dead_letters: Option<Box<DeadLetters>>,
+    pending_skip: Option<Box<PendingSkip>>,
+    series: Option<SkipSeries>,
+    refusals: OffsetTally,
+    resets: OffsetTally,
+    /// How often a series that began at an offset was undone.
+    undone_series: OffsetTally,
+    /// How often the evidence against that offset was disregarded since; see
+    /// [`BadRecords::should_disregard`].
+    ignored: OffsetTally,
 }
 
 impl BadRecords {
     pub fn set_policy(&mut self, policy: BadRecordPolicy) {
-        self.skips = policy != BadRecordPolicy::Fail;
-        self.letters = match policy {
+        self.may_skip = policy != BadRecordPolicy::Fail;
+        self.dead_letters = match policy {
             BadRecordPolicy::DeadLetter(topic) => Some(Box::new(DeadLetters::new(topic))),
             BadRecordPolicy::Fail | BadRecordPolicy::Skip => None,
         };
     }
 
-    /// The feed sends no copy until [`turn`] has carried the verdict out.
-    pub fn has_verdict(&self) -> bool {
-        self.verdict.is_some()
+    /// Whether a message is waiting to be skipped. The feed copies nothing until [`turn`] has
+    /// skipped it.
+    pub fn has_pending_skip(&self) -> bool {
+        self.pending_skip.is_some()
     }
 
-    /// The feed leaves the copy phase.
+    /// Abandons the requests for a dead letter when the feed leaves the copy phase.
     pub fn stop(&mut self) {
-        self.letters.iter_mut().for_each(|letters| letters.abandon());
+        self.dead_letters.iter_mut().for_each(|dead_letters| dead_letters.abandon());
     }
 
-    /// The destination accepts no connections, which explains its resets.
+    /// Forgets the counted resets, because a destination that accepts no connections explains them.
     pub fn handle_outage(&mut self) {
-        self.resets = Tally::default();
+        self.resets = OffsetTally::default();
     }
 
-    /// Whether to disregard a verdict that rests on silence. Each retraction doubles the number of
-    /// verdicts that the next attempt waits for, so that the end of an outage rarely meets one.
-    pub fn doubts(&mut self, offset: u64) -> bool {
-        let Tally { offset: at, count } = self.retractions;
+    /// Whether to disregard that missing replies or resets blame the message at `offset`. Each
+    /// undone series doubles how often they are disregarded, so that a good message is rarely
+    /// skipped just as an outage ends.
+    pub fn should_disregard(&mut self, offset: u64) -> bool {
+        let OffsetTally { offset: at, count } = self.undone_series;
         at == offset && count > 0 && self.ignored.add(offset) <= 2 << count.min(20)
     }
 }
 
-/// The message at `offset` cannot be copied. Stops the feed, or has its next turn skip the message.
-pub(super) fn condemn(parts: &mut Parts, offset: u64, cause: Cause, detail: String) -> Flow {
-    if !parts.bad.skips {
-        return fail(reason::BAD_RECORD, detail);
-    }
-    let epoch = parts.ledger.entry().epoch;
-    parts.bad.verdict = Some(Box::new(Verdict { epoch, offset, cause, detail }));
-    Ok(())
-}
-
-/// The destination has refused these offsets for their content or size, and the policy skips. A
-/// batch is halved until one message is left.
-pub(super) fn handle_refusal(
-    parts: &mut Parts,
-    offsets: Range<u64>,
-    cause: Cause,
+/// Applies `on_bad_record` to the message at `offset`: stops the feed, or makes its next turn skip
+/// the message.
+pub(super) fn reject_message(
+    parts: &mut FeedParts,
+    offset: u64,
+    cause: BadRecordCause,
     detail: String,
 ) -> Flow {
-    parts.ledger.error(detail.clone());
+    if !parts.bad_records.may_skip {
+        return fail(reason::BAD_RECORD, detail);
+    }
+    let epoch = parts.checkpoint.entry().epoch;
+    parts.bad_records.pending_skip = Some(Box::new(PendingSkip { epoch, offset, cause, detail }));
+    Continue(())
+}
+
+/// Handles a batch that the destination refused for its content or size, when the policy allows
+/// skipping. The batch is sent again in halves until the bad message is found.
+pub(super) fn handle_refusal(
+    parts: &mut FeedParts,
+    offsets: Range<u64>,
+    cause: BadRecordCause,
+    detail: String,
+) -> Flow {
+    parts.checkpoint.record_error(detail.clone());
     let (first, count) = (offsets.start, offsets.end - offsets.start);
-    parts.writer.isolate(offsets, u32::try_from(count / 2).unwrap_or(u32::MAX));
-    if count == 1 && parts.bad.refusals.add(first) >= REFUSALS {
-        condemn(parts, first, cause, detail)?;
+    parts.destination.writer_mut().isolate(offsets, u32::try_from(count / 2).unwrap_or(u32::MAX));
+    if count == 1 && parts.bad_records.refusals.add(first) >= REFUSALS {
+        reject_message(parts, first, cause, detail)?;
     }
-    Err(Transition::Restart)
+    Break(Transition::ResumeAgain)
 }
 
-/// The destination has closed the connection on the next message once more. The verdict takes
-/// effect only if resume finds that the message was not appended.
-pub(super) fn handle_reset(parts: &mut Parts, detail: String) {
-    let (epoch, offset) = (parts.ledger.entry().epoch, parts.ledger.position());
-    if parts.bad.skips && parts.bad.resets.add(offset) >= RESETS && !parts.bad.doubts(offset) {
-        parts.bad.verdict = Some(Box::new(Verdict { epoch, offset, cause: Cause::Reset, detail }));
+/// Counts one more connection reset on the next message. If that decides to skip the message, the
+/// skip takes effect only after a resume has found that it was not appended.
+pub(super) fn handle_reset(parts: &mut FeedParts, detail: String) {
+    let (epoch, offset) = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
+    if parts.bad_records.may_skip
+        && parts.bad_records.resets.add(offset) >= RESETS
+        && !parts.bad_records.should_disregard(offset)
+    {
+        parts.bad_records.pending_skip =
+            Some(Box::new(PendingSkip { epoch, offset, cause: BadRecordCause::Reset, detail }));
     }
 }
 
-/// A send from the position on has got no answer and was not appended. Takes the series before it
-/// back if silence was its evidence.
-pub(super) fn handle_silence(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+/// Handles a send that got no reply and was not appended. If the messages just before it were
+/// skipped for the same kind of failure, the destination is at fault and not they, so the skips are
+/// undone.
+pub(super) fn handle_silence(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     let Some(series) = open_series(parts).filter(|series| series.is_inferred) else {
-        return Ok(());
+        return Continue(());
     };
     let first = series.offsets.start;
-    retract(parts, ctx, series);
-    parts.bad.retractions.add(first);
-    parts.bad.ignored = Tally::default();
+    undo_series(parts, ctx, series);
+    parts.bad_records.undone_series.add(first);
+    parts.bad_records.ignored = OffsetTally::default();
     let detail = format!(
         "the destination acks neither the message at upstream offset {first} nor the one after the \
          gap, so nothing is skipped"
     );
-    note(parts, ctx, &detail);
-    parts.report(ctx, reason::UNANSWERED, detail);
-    Err(Transition::Yield)
+    warn(parts, ctx, &detail);
+    parts.set_status(ctx, reason::UNANSWERED, detail);
+    Break(Transition::BackOffForOutage)
 }
 
-/// Carries the verdict out. Returns whether the message has to be read for that.
-pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<bool> {
-    let here = (parts.ledger.entry().epoch, parts.ledger.position());
-    let Some(verdict) = parts.bad.verdict.clone().filter(|it| (it.epoch, it.offset) == here) else {
-        parts.bad.verdict = None;
+/// Carries out the pending skip, after writing a dead letter if that is configured. Returns true if
+/// the message must first be read for the dead letter.
+pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<bool> {
+    let here = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
+    let Some(pending_skip) =
+        parts.bad_records.pending_skip.clone().filter(|skip| (skip.epoch, skip.offset) == here)
+    else {
+        parts.bad_records.pending_skip = None;
         ctx.wake(Some(ctx.now.mono));
-        return Ok(false);
+        return Continue(false);
     };
-    let is_full = |series: &Series| series.offsets.end - series.offsets.start >= MOST_IN_A_ROW;
+    let is_full = |series: &SkipSeries| series.offsets.end - series.offsets.start >= MOST_IN_A_ROW;
     if let Some(series) = open_series(parts).filter(is_full) {
         let detail = format!(
             "more than {MOST_IN_A_ROW} messages in a row cannot be copied, from upstream offset {} \
              on, so none of them is skipped; the last one: {}",
-            series.offsets.start, verdict.detail
+            series.offsets.start, pending_skip.detail
         );
-        retract(parts, ctx, series);
-        parts.bad.verdict = None;
+        undo_series(parts, ctx, series);
+        parts.bad_records.pending_skip = None;
         return fail(reason::BAD_RECORDS, detail);
     }
-    match with_letters(parts, |letters, parts| letters.turn(parts, ctx, &verdict)) {
-        None => skip(parts, ctx).map(|()| false),
-        Some(progress) => proceed(parts, ctx, progress),
+    match with_dead_letters(parts, |dead_letters, parts| {
+        dead_letters.turn(parts, ctx, &pending_skip)
+    }) {
+        None => skip(parts, ctx).map_continue(|()| false),
+        Some(progress) => apply_letter_progress(parts, ctx, progress),
     }
 }
 
 /// Takes the reply to a request for the dead letter.
 pub(super) fn handle_reply(
-    parts: &mut Parts,
+    parts: &mut FeedParts,
     ctx: &mut Ctx<'_>,
     reply: Result<Reply, Failure>,
 ) -> Flow {
-    let progress = with_letters(parts, |letters, parts| letters.handle_reply(parts, ctx, reply));
-    progress.map_or(Ok(()), |progress| proceed(parts, ctx, progress).map(drop))
+    let progress = with_dead_letters(parts, |dead_letters, parts| {
+        dead_letters.handle_reply(parts, ctx, reply)
+    });
+    progress.map_or(Continue(()), |progress| {
+        apply_letter_progress(parts, ctx, progress).map_continue(drop)
+    })
 }
 
-fn with_letters(
-    parts: &mut Parts,
-    act: impl FnOnce(&mut DeadLetters, &mut Parts) -> Progress,
-) -> Option<Progress> {
-    let mut letters = parts.bad.letters.take()?;
-    let progress = act(&mut letters, parts);
-    parts.bad.letters = Some(letters);
+fn with_dead_letters(
+    parts: &mut FeedParts,
+    act: impl FnOnce(&mut DeadLetters, &mut FeedParts) -> DeadLetterProgress,
+) -> Option<DeadLetterProgress> {
+    let mut dead_letters = parts.bad_records.dead_letters.take()?;
+    let progress = act(&mut dead_letters, parts);
+    parts.bad_records.dead_letters = Some(dead_letters);
     Some(progress)
 }
 
-fn proceed(parts: &mut Parts, ctx: &mut Ctx<'_>, progress: Progress) -> Flow<bool> {
+fn apply_letter_progress(
+    parts: &mut FeedParts,
+    ctx: &mut Ctx<'_>,
+    progress: DeadLetterProgress,
+) -> Flow<bool> {
     match progress {
-        Progress::Pending => Ok(false),
-        Progress::NeedsMessage => Ok(true),
-        Progress::Stored => skip(parts, ctx).map(|()| false),
-        Progress::Failed(detail) => {
-            parts.ledger.error(detail.clone());
-            parts.report(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
+        DeadLetterProgress::Pending => Continue(false),
+        DeadLetterProgress::NeedsMessage => Continue(true),
+        DeadLetterProgress::Stored => skip(parts, ctx).map_continue(|()| false),
+        DeadLetterProgress::Failed(detail) => {
+            parts.checkpoint.record_error(detail.clone());
+            parts.set_status(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
             ctx.wake(Some(ctx.now.mono));
-            // Other feeds get the buffers meanwhile.
-            Err(Transition::Yield)
+            // Back off, so that other feeds can use the buffers meanwhile.
+            Break(Transition::BackOffForOutage)
         }
     }
 }
 
-/// The series that ends at the position.
-fn open_series(parts: &Parts) -> Option<Series> {
-    let here = (parts.ledger.entry().epoch, parts.ledger.position());
-    parts.bad.series.clone().filter(|series| (series.epoch, series.offsets.end) == here)
+/// The series of skipped messages that ends right before the position, if there is one.
+fn open_series(parts: &FeedParts) -> Option<SkipSeries> {
+    let here = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
+    parts.bad_records.series.clone().filter(|series| (series.epoch, series.offsets.end) == here)
 }
 
-fn skip(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
-    let Some(verdict) = parts.bad.verdict.take() else { return Ok(()) };
-    let Verdict { epoch, offset, cause, detail } = *verdict;
-    let fresh = Series { epoch, offsets: offset..offset, is_inferred: false };
+fn skip(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
+    let Some(pending_skip) = parts.bad_records.pending_skip.take() else { return Continue(()) };
+    let PendingSkip { epoch, offset, cause, detail } = *pending_skip;
+    let fresh = SkipSeries { epoch, offsets: offset..offset, is_inferred: false };
     let mut series = open_series(parts).unwrap_or(fresh);
-    parts.ledger.skip_message(ctx);
+    parts.checkpoint.skip_message(ctx);
     series.offsets.end += 1;
-    series.is_inferred |= matches!(cause, Cause::Reset | Cause::Unanswered);
-    // The next message goes alone if its outcome decides whether the series stands.
-    let alone = u64::from(series.is_inferred);
-    parts.writer.isolate(offset + 1..offset + 1 + alone, 1);
-    parts.bad.series = Some(series);
-    (parts.bad.refusals, parts.bad.resets, parts.bad.ignored) = Default::default();
-    parts.oversize.resets = Default::default();
-    parts.poison.end_outage();
+    series.is_inferred |= matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
+    // After a skip that was only inferred, the next message is sent alone, because its outcome
+    // decides whether the skip stands.
+    parts.destination.handle_skipped(offset, series.is_inferred);
+    parts.bad_records.series = Some(series);
+    parts.bad_records.refusals = OffsetTally::default();
+    parts.bad_records.resets = OffsetTally::default();
+    parts.bad_records.ignored = OffsetTally::default();
     parts.health.clear_failures();
-    note(parts, ctx, &format!("skipped upstream offset {offset} ({}): {detail}", cause.code()));
-    Err(Transition::Restart)
+    warn(parts, ctx, &format!("skipped upstream offset {offset} ({}): {detail}", cause.code()));
+    Break(Transition::ResumeAgain)
 }
 
-fn retract(parts: &mut Parts, ctx: &mut Ctx<'_>, series: Series) {
-    parts.ledger.take_back(ctx, series.offsets.start);
-    parts.writer.isolate(series.offsets, 1);
-    parts.bad.series = None;
+fn undo_series(parts: &mut FeedParts, ctx: &mut Ctx<'_>, series: SkipSeries) {
+    parts.checkpoint.undo_skips(ctx, series.offsets.start);
+    parts.destination.writer_mut().isolate(series.offsets, 1);
+    parts.bad_records.series = None;
 }
 
 /// Logs a warning, which is also the feed's last error.
-fn note(parts: &mut Parts, ctx: &mut Ctx<'_>, text: &str) {
-    parts.ledger.error(text);
-    let text = format!("{} partition {}: {text}", parts.topic.upstream, parts.partition);
-    let source = parts.plan.key.clone();
+fn warn(parts: &mut FeedParts, ctx: &mut Ctx<'_>, text: &str) {
+    parts.checkpoint.record_error(text);
+    let text =
+        format!("{} partition {}: {text}", parts.config.topic.upstream, parts.config.partition);
+    let source = parts.config.plan.key.clone();
     ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual: true, text }));
 }

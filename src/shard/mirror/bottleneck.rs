@@ -1,5 +1,6 @@
-//! Names the bottleneck of a mirror on one shard, from what its feeds wait for and from the
-//! kernel's counters. It takes a sample with each snapshot, and decides after [`SAMPLES`] of them.
+//! Finds out what limits a mirror's speed on one shard, from what its feeds are waiting for and
+//! from the kernel's TCP counters. It takes one sample with each status report, and decides after
+//! [`SAMPLES`] of them.
 
 use std::collections::HashMap;
 use std::ops::AddAssign;
@@ -9,22 +10,24 @@ use crate::shard::event::ConnId;
 use crate::status::bottleneck::{Bottleneck, LONG_PATH};
 
 const SAMPLES: u32 = 8;
-/// Fewer packets that were lost or out of order in all samples are no cause.
+/// Packet loss is blamed only if at least this many packets were lost or out of order in all
+/// samples together.
 const LOSSES: u64 = 3;
-/// Microseconds of unacknowledged bytes, about half of all samples, from which TCP counts as busy.
+/// TCP counts as busy if it had unacknowledged bytes for this many microseconds, which is about
+/// half the time that the samples cover.
 const BUSY: u64 = 2_000_000;
-/// The part of a CPU from which a shard counts as saturated.
+/// A shard that uses at least this fraction of a CPU counts as saturated.
 const SATURATED: f64 = 0.85;
 
 /// What the kernel has counted on TCP sockets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TcpCounters {
-    /// The least round trip; of several sockets, the longest.
+    /// The minimum round-trip time of a socket. Of several sockets, the largest such time is kept.
     pub round_trip: Duration,
     pub retransmitted: u64,
     pub out_of_order: u64,
-    /// Microseconds with unacknowledged bytes, and the parts of them in which the peer's window or
-    /// our buffer was full.
+    /// The microseconds during which bytes were unacknowledged. The next two fields count how much
+    /// of that time the peer's window or our send buffer was full.
     pub sending: u64,
     pub window_full: u64,
     pub buffer_full: u64,
@@ -68,14 +71,15 @@ pub(crate) enum Awaited {
     Reply,
     Memory,
     Ack,
-    /// A reply, and the feed may not read ahead.
+    /// The feed waits for a poll's reply, and `max_upstream_connections` does not let it read
+    /// ahead.
     SoleConnection,
 }
 
-/// One or more samples of a source.
+/// What was observed of one source in one status report, or the sum of several reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sample {
-    /// The feeds with a backlog, by [`Awaited`].
+    /// The number of feeds with a backlog that wait for each kind of [`Awaited`].
     pub feeds: [u32; 4],
     pub cpu: f64,
     pub upstream: TcpCounters,
@@ -97,7 +101,8 @@ pub(crate) struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Returns the bottleneck, once the backlog has lasted for all samples of a verdict.
+    /// Adds a sample. Returns the bottleneck once the source has had a backlog in [`SAMPLES`]
+    /// samples in a row.
     pub fn handle_sample(&mut self, sample: Sample) -> Option<Bottleneck> {
         if sample.feeds == [0; 4] {
             *self = Diagnosis::default();
@@ -112,13 +117,14 @@ impl Diagnosis {
         self.sum.is_downstream_link_full = sample.is_downstream_link_full;
         self.samples += 1;
         if self.samples == SAMPLES {
-            let is_early = |it: &Bottleneck| *it == Bottleneck::Upstream && sample.is_growing;
-            // TCP's window takes longer to recover from a loss than a verdict lasts.
+            let is_early = |limit: &Bottleneck| *limit == Bottleneck::Upstream && sample.is_growing;
+            // TCP's window needs longer to recover from a loss than one set of samples covers, so
+            // an earlier loss still counts.
             let is_recovering = self.shown == Some(Bottleneck::LossToDestination)
                 && self.sum.downstream.sending >= BUSY;
             let shown = match self.sum.verdict() {
                 Bottleneck::Destination if is_recovering => self.shown,
-                verdict => Some(verdict).filter(|it| !is_early(it)),
+                verdict => Some(verdict).filter(|limit| !is_early(limit)),
             };
             *self = Diagnosis { shown, ..Diagnosis::default() };
         }
@@ -131,13 +137,14 @@ impl Sample {
         let (up, down) = (self.upstream, self.downstream);
         let [reply, memory, ack, sole] = self.feeds;
         let (reply, is_far) = (reply + sole, up.round_trip >= LONG_PATH);
-        // After a loss the ranges behind it become ready at once, and then wait for acks.
+        // Check for loss first: after a lost packet, the ranges behind it arrive together and then
+        // wait for acks, which looks like a slow destination.
         let is_lossy = is_far && up.out_of_order >= LOSSES;
         let is_sending = ack > reply * if is_lossy && down.round_trip < LONG_PATH { 3 } else { 1 };
         if self.cpu >= SATURATED {
             Bottleneck::Cpu
         } else if self.is_downstream_link_full && ack + memory > reply {
-            // The buffers fill up behind a full link, and larger ones would not help.
+            // The buffers are full only because the link is, so larger buffers would not help.
             Bottleneck::LinkToDestination
         } else if self.is_upstream_link_full && reply >= ack.max(memory) {
             Bottleneck::LinkFromUpstream

@@ -1,5 +1,6 @@
-//! The memory that a mirror feed holds: poll buffers, a loan from the shard's reserve for queries,
-//! and the daemon-wide slot for one large message.
+//! The memory that a mirror feed holds. It has three kinds: buffers for polled messages, a *loan*
+//! from the shard's reserve for the replies to queries, and the *oversize permit*, which lets one
+//! feed in the whole daemon hold a message that exceeds its shard's buffers.
 //!
 //! When a feed goes back to resume, replies to its earlier requests still arrive. Their memory
 //! stays booked until the last one has ended, so the budget never counts less than is in use.
@@ -13,52 +14,62 @@ use crate::shard::pipeline::conns::TOPIC_REPLY;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
 
-/// The loan for a resume: the compared messages and slack for their record headers. A resume makes
-/// one comparison at a time, or four lookups (topic and nodes of both sides), or [`VOTES_AT_ONCE`].
+/// The size of the loan for a resume: the compared messages, plus room for their record headers. It
+/// also covers the alternatives, which are four lookups (the topic and the nodes of both sides) or
+/// [`VOTES_AT_ONCE`] votes.
 const QUERY_BYTES: u64 = COMPARE_BYTES + 64 * 1024;
 /// How many nodes a resume queries for the end offset at once.
 pub(super) const VOTES_AT_ONCE: usize = 4;
-/// Reply limit of a vote. It fits a topic in the layout of 0.9; on 0.10 a vote counts only if it
-/// finds no topic.
+/// The largest reply to a vote. It holds a topic's description from a 0.9 server. From a 0.10
+/// server, only the short reply that the topic is missing is needed.
 pub(super) const VOTE_REPLY: u64 = QUERY_BYTES / VOTES_AT_ONCE as u64;
-/// Reply limit of a roster: what the two topic lookups leave of the loan.
+/// The largest reply with a cluster's list of nodes. The two lists share what the two topic lookups
+/// leave of the loan.
 pub(super) const ROSTER_REPLY: u64 = QUERY_BYTES / 2 - TOPIC_REPLY;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LargeSlot {
+enum OversizePermit {
     None,
     Requested,
-    /// No longer needed. The slot is returned when it is granted, because a cancellation could
-    /// cross the grant on its way to the control thread.
+    /// The request is no longer needed, and the permit will be returned as soon as it is granted.
+    /// The request is not cancelled, because the grant may already be on its way.
     Withdrawn,
     Held,
 }
 
-pub(super) struct Buffers {
+pub(super) struct FeedBuffers {
     feed: FeedId,
-    /// The poll buffers, as the shard's budget books them.
+    /// The bytes that the shard's budget has booked for this feed's polled messages.
     pub polls: Reservation,
-    slot: LargeSlot,
-    /// A probe of the destination holds the feed's loan, so other queries wait for its reply.
+    permit: OversizePermit,
+    /// Whether a probe of the destination is using the feed's loan. Other queries wait for its
+    /// reply.
     is_probing: bool,
-    /// Everything is to be released as soon as no request is in flight.
+    /// Whether all memory is to be released as soon as no request is in flight.
     pub is_abandoned: bool,
 }
 
-impl Buffers {
-    pub fn new(feed: FeedId) -> Buffers {
-        let (polls, slot) = (Reservation::default(), LargeSlot::None);
-        Buffers { feed, polls, slot, is_probing: false, is_abandoned: false }
+impl FeedBuffers {
+    pub fn new(feed: FeedId) -> FeedBuffers {
+        FeedBuffers {
+            feed,
+            polls: Reservation::default(),
+            permit: OversizePermit::None,
+            is_probing: false,
+            is_abandoned: false,
+        }
     }
 
-    /// Whether the feed holds memory that other feeds may need: pool bytes or the large slot.
+    /// Whether the feed holds memory that other feeds may need: more than its fair share of the
+    /// buffers, or the oversize permit.
     pub fn exceeds_share(&self, ctx: &Ctx<'_>) -> bool {
-        self.polls.total() > ctx.budget.fair_share() || self.has_slot()
+        self.polls.total() > ctx.budget.fair_share() || self.has_permit()
     }
 
-    /// Borrows room for replies of up to [`Buffers::query_limit`].
+    /// Borrows memory for replies of up to [`FeedBuffers::query_limit`] bytes. Returns false if the
+    /// feed has to wait.
     pub fn borrow_for_query(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.has_slot() || self.borrow(ctx, QUERY_BYTES)
+        self.has_permit() || self.borrow(ctx, QUERY_BYTES)
     }
 
     pub fn borrow_for_lookup(&self, ctx: &mut Ctx<'_>) -> bool {
@@ -92,73 +103,75 @@ impl Buffers {
     }
 
     pub fn query_limit(&self) -> u64 {
-        if self.has_slot() { LARGE_SLOT } else { QUERY_BYTES }
+        if self.has_permit() { LARGE_SLOT } else { QUERY_BYTES }
     }
 
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
-        (self.is_abandoned, self.is_probing) = (false, false);
+        self.is_abandoned = false;
+        self.is_probing = false;
         ctx.budget.release(&mut self.polls);
         self.return_loan(ctx);
-        self.release_slot(ctx);
+        self.release_permit(ctx);
     }
 
-    pub fn has_slot(&self) -> bool {
-        self.slot == LargeSlot::Held
+    pub fn has_permit(&self) -> bool {
+        self.permit == OversizePermit::Held
     }
 
-    /// Whether the feed holds the slot, or will take it when it is granted.
-    pub fn claims_slot(&self) -> bool {
-        matches!(self.slot, LargeSlot::Requested | LargeSlot::Held)
+    /// Whether the feed holds the oversize permit, or will keep it when it is granted.
+    pub fn claims_permit(&self) -> bool {
+        matches!(self.permit, OversizePermit::Requested | OversizePermit::Held)
     }
 
-    pub fn request_slot(&mut self, ctx: &mut Ctx<'_>) {
-        if self.slot == LargeSlot::None {
+    pub fn request_permit(&mut self, ctx: &mut Ctx<'_>) {
+        if self.permit == OversizePermit::None {
             ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
-        if !self.has_slot() {
-            self.slot = LargeSlot::Requested;
+        if !self.has_permit() {
+            self.permit = OversizePermit::Requested;
         }
     }
 
-    /// The slot was granted. Returns whether the feed keeps it.
+    /// Handles the grant of the oversize permit. Returns true if the feed keeps it, and gives it
+    /// back otherwise.
     pub fn handle_grant(&mut self, ctx: &mut Ctx<'_>, can_use: bool) -> bool {
         let is_empty = self.polls.total() == 0 && !self.is_abandoned;
-        let keeps = can_use && is_empty && self.slot == LargeSlot::Requested;
-        self.slot = LargeSlot::Held;
+        let keeps = can_use && is_empty && self.permit == OversizePermit::Requested;
+        self.permit = OversizePermit::Held;
         if keeps {
             ctx.budget.hold_slot(&mut self.polls, Some(u64::MAX));
         } else {
-            self.release_slot(ctx);
+            self.release_permit(ctx);
         }
         keeps
     }
 
-    /// Returns the slot, or withdraws the request for it.
-    pub fn release_slot(&mut self, ctx: &mut Ctx<'_>) {
-        match self.slot {
-            LargeSlot::Held => {
+    /// Gives the oversize permit back, or withdraws the request for it.
+    pub fn release_permit(&mut self, ctx: &mut Ctx<'_>) {
+        match self.permit {
+            OversizePermit::Held => {
                 ctx.budget.hold_slot(&mut self.polls, None);
                 ctx.out.push(Output::ToControl(ShardMessage::OversizePermitReleased {
                     feed: self.feed,
                 }));
-                self.slot = LargeSlot::None;
+                self.permit = OversizePermit::None;
             }
-            LargeSlot::Requested => self.slot = LargeSlot::Withdrawn,
-            LargeSlot::None | LargeSlot::Withdrawn => {}
+            OversizePermit::Requested => self.permit = OversizePermit::Withdrawn,
+            OversizePermit::None | OversizePermit::Withdrawn => {}
         }
     }
 
-    /// The pool had room before the slot was granted.
+    /// Withdraws the request for the oversize permit, because the shard's buffers had room first.
     pub fn withdraw_request(&mut self) {
-        if self.slot == LargeSlot::Requested {
-            self.slot = LargeSlot::Withdrawn;
+        if self.permit == OversizePermit::Requested {
+            self.permit = OversizePermit::Withdrawn;
         }
     }
 
-    /// Returns the slot if it holds no message and no poll can bring one.
-    pub fn release_empty_slot(&mut self, ctx: &mut Ctx<'_>, is_polling: bool) {
-        if self.has_slot() && self.polls.total() == 0 && !is_polling {
-            self.release_slot(ctx);
+    /// Gives the oversize permit back if the feed holds no message and has no poll in flight.
+    pub fn release_unused_permit(&mut self, ctx: &mut Ctx<'_>, is_polling: bool) {
+        if self.has_permit() && self.polls.total() == 0 && !is_polling {
+            self.release_permit(ctx);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! A mirror feed's entry in the state file, and every rule by which that entry changes.
+//! A mirror feed's checkpoint: its entry in the state file, and the rules by which it changes.
 //!
-//! One case needs explaining. A destination that reports an empty log after a single message was
-//! acked has either lost that *sole message* and assigns offset 0 again, or retention has removed
-//! it and offset 1 is next. If the feed goes on, as in a refill, only an append tells which:
+//! Suppose that exactly one message was acked, and the destination then reports an empty log.
+//! Either it has lost this *sole message* and will assign offset 0 again, or retention has removed
+//! it and offset 1 is next. If the feed goes on, as in a refill, only the next append tells which:
 //!
 //! ```text
 //!                          upstream has it: sent again     upstream no longer has it
@@ -10,8 +10,8 @@
 //! append lands at 1        a repeat record                 nothing to record
 //! ```
 //!
-//! Until then the open question is saved as a repeat record of that one message, next to a position
-//! that maps to offset 0. The record is removed if nothing was repeated.
+//! Until then, the question is saved as a repeat record for that message, with a position that maps
+//! to destination offset 0. The record is removed if nothing was repeated.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,53 +26,63 @@ use crate::shard::snapshot::FeedMap;
 use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::time::Millis;
 
-/// A copy starts at destination offset `end`. Removes repeat records that would pass for an open
-/// question about a sole message.
+/// Prepares `entry` for a copy that starts at destination offset `end`. If that is 0, trailing
+/// repeat records of one message are removed, because they would be read as an open question about
+/// a sole message.
 pub(crate) fn forget_sole_message(entry: &mut FeedState, end: u64) {
     while entry.repeats.pop_if(|repeat| end == 0 && repeat.len() == 1).is_some() {}
 }
 
-pub(super) struct Ledger {
+pub(super) struct MirrorCheckpoint {
     entry: FeedState,
+    /// Translates between upstream and destination offsets. `entry.deltas` is its saved form.
     map: OffsetMap,
-    /// Offsets correspond on both sides, which they do not in balanced mode.
-    is_exact: bool,
-    /// The entry has a position: it was loaded, or its start was located.
+    /// Whether each upstream offset has a known destination offset. This is false with balanced
+    /// partitions.
+    maps_offsets: bool,
+    /// Whether the entry has a position, either loaded from a state file or found by the first
+    /// resume.
     is_started: bool,
-    /// A save must be requested before the next send.
-    needs_barrier: bool,
-    /// The generation that must be on disk before the next send, even across reconnects.
-    barrier: Option<u64>,
-    /// The feed stopped in order and has sent nothing since.
+    /// Whether the entry has a change that must be on disk before the next send, and for which no
+    /// save was requested yet.
+    needs_urgent_save: bool,
+    /// The generation of the state file that must be on disk before the next send, even if the feed
+    /// resumes in between.
+    required_generation: Option<u64>,
+    /// Whether the feed last stopped with no send in flight and has sent nothing since. Any further
+    /// message at the destination then comes from another producer.
     is_clean: bool,
-    /// When a send was lost that the destination may still append.
-    unsettled_since: Option<Millis>,
-    /// Acked messages that the destination later lacked. Status keeps counting them.
-    missed: u64,
+    /// When the reply to a send was lost, if no resume has finished since. The destination may
+    /// still append that send for a while.
+    lost_send_at: Option<Millis>,
+    /// The number of acked messages that the destination later lost and that were not yet copied
+    /// again. Status adds them to the saved count, so that its counter never falls.
+    lost_after_ack: u64,
     last_error: String,
-    /// Why the latest epoch began. Later errors replace `last_error` before that is logged.
+    /// Why the current epoch began. It is kept apart from `last_error`, which a later error may
+    /// replace before the control thread logs the cause.
     epoch_cause: Option<Arc<str>>,
 }
 
-impl Ledger {
-    pub fn new(spec: FeedSpec, now: Millis) -> Ledger {
+impl MirrorCheckpoint {
+    pub fn new(spec: FeedSpec, now: Millis) -> MirrorCheckpoint {
         let TopicPlan { upstream, downstream } = spec.plan.topics[spec.topic].clone();
-        let is_exact = spec.plan.partitions == Partitions::Preserve;
+        let maps_offsets = spec.plan.partitions == Partitions::Preserve;
         let is_started = spec.saved.is_some();
         let fresh = || FeedState::fresh(upstream, downstream, spec.partition);
         let mut entry = spec.saved.unwrap_or_else(fresh);
         entry.first_count = Some(spec.first_count);
         let is_clean = std::mem::take(&mut entry.clean_stop);
-        Ledger {
+        MirrorCheckpoint {
             map: entry.map(),
             entry,
-            is_exact,
+            maps_offsets,
             is_started,
-            needs_barrier: true,
-            barrier: None,
+            needs_urgent_save: true,
+            required_generation: None,
             is_clean,
-            unsettled_since: (is_started && !is_clean && is_exact).then_some(now),
-            missed: 0,
+            lost_send_at: (is_started && !is_clean && maps_offsets).then_some(now),
+            lost_after_ack: 0,
             last_error: String::new(),
             epoch_cause: None,
         }
@@ -82,8 +92,8 @@ impl Ledger {
         &self.entry
     }
 
-    /// The entry, once it has a position.
-    pub fn started(&self) -> Option<&FeedState> {
+    /// The entry, or `None` until it has a position.
+    pub fn started_entry(&self) -> Option<&FeedState> {
         self.is_started.then_some(&self.entry)
     }
 
@@ -96,8 +106,8 @@ impl Ledger {
         self.entry.position
     }
 
-    /// The destination offset that belongs to the position.
-    pub fn known_end(&self) -> Option<u64> {
+    /// The offset at which the destination should end, given the position.
+    pub fn expected_end(&self) -> Option<u64> {
         self.map.downstream(self.entry.position)
     }
 
@@ -106,132 +116,154 @@ impl Ledger {
         self.map.pieces().first().filter(|_| self.is_started).map(target)
     }
 
-    /// Whether the destination should hold any copy, retention aside.
+    /// Whether at least one message was copied. Retention may have removed it since.
     pub fn has_copies(&self) -> bool {
-        let range = self.first_copy().zip(self.known_end());
+        let range = self.first_copy().zip(self.expected_end());
         range.is_some_and(|(first, end)| self.map.count(first, end) > 0)
     }
 
-    /// The message right before the position, if it is known. After a gap it is not.
+    /// The fingerprint of the message right before the position. It is unknown after a gap.
     pub fn message_before(&self) -> Option<Fingerprint> {
         let last = self.entry.last.filter(|last| last.offset + 1 == self.entry.position)?;
         Some(last.fingerprint)
     }
 
-    /// Whether the position is still a numeric `initial_offset`, which may lie beyond the log.
+    /// Whether the position is still the number given in `initial_offset`. The upstream log may not
+    /// have reached that offset yet.
     pub fn is_at_start(&self, initial: InitialOffset) -> bool {
         initial == InitialOffset::At(self.position())
-            && self.map.pieces().last().is_some_and(|it| it.from_upstream == self.position())
+            && self.map.pieces().last().is_some_and(|piece| piece.from_upstream == self.position())
     }
 
     pub fn is_clean(&self) -> bool {
         self.is_clean
     }
 
-    pub fn unsettled_since(&self) -> Option<Millis> {
-        self.unsettled_since
+    pub fn lost_send_at(&self) -> Option<Millis> {
+        self.lost_send_at
     }
 
     /// The counters for status, which never fall while the daemon runs.
     pub fn counters(&self) -> Counters {
-        Counters { messages: self.entry.counters.messages + self.missed, ..self.entry.counters }
+        Counters {
+            messages: self.entry.counters.messages + self.lost_after_ack,
+            ..self.entry.counters
+        }
     }
 
     pub fn last_error(&self) -> &str {
         &self.last_error
     }
 
-    pub fn error(&mut self, detail: impl Into<String>) {
+    /// Counts an error, and keeps its text for status.
+    pub fn record_error(&mut self, detail: impl Into<String>) {
         self.entry.counters.errors += 1;
         self.last_error = detail.into();
     }
 
-    /// Counts the error that leads to a new epoch.
-    pub fn explain_epoch(&mut self, detail: String) {
+    /// Counts an error, and records it as the reason for the epoch that is about to begin.
+    pub fn record_epoch_cause(&mut self, detail: String) {
         self.epoch_cause = Some(detail.as_str().into());
-        self.error(detail);
+        self.record_error(detail);
     }
 
-    /// The map for the control thread, once the entry has a position.
-    pub fn report(&self) -> Option<FeedMap> {
-        let entry = self.started()?;
+    /// The offset map for the control thread, or `None` until the entry has a position.
+    pub fn feed_map(&self) -> Option<FeedMap> {
+        let entry = self.started_entry()?;
         let created_at = (entry.upstream_created_at, entry.downstream_created_at);
         Some(FeedMap { map: self.map.clone(), created_at, epoch_cause: self.epoch_cause.clone() })
     }
 
-    /// Has the next save carry the entry.
-    pub fn touch(&mut self, ctx: &mut Ctx<'_>) {
+    /// Marks the entry as changed, so that the next regular save writes it.
+    pub fn mark_changed(&mut self, ctx: &mut Ctx<'_>) {
         self.entry.sequence += 1;
         ctx.lane.mark();
     }
 
     /// Requests a save that must be on disk before the next send. Returns its generation.
-    pub fn save_first(&mut self, ctx: &mut Ctx<'_>) -> u64 {
+    pub fn save_before_send(&mut self, ctx: &mut Ctx<'_>) -> u64 {
         self.entry.sequence += 1;
         self.entry.deltas = self.map.pieces().to_vec();
-        self.needs_barrier = false;
-        *self.barrier.insert(ctx.lane.barrier())
+        self.needs_urgent_save = false;
+        *self.required_generation.insert(ctx.lane.barrier())
     }
 
-    /// Resume has finished. Returns the generation to wait for before the first send, if any.
-    pub fn resumed(&mut self, ctx: &mut Ctx<'_>) -> Option<u64> {
-        (self.unsettled_since, self.is_clean) = (None, false);
-        if self.needs_barrier {
-            return Some(self.save_first(ctx));
+    /// Records that a resume has finished. Returns the generation of the state file that must be on
+    /// disk before the first send, if the feed has to wait for one.
+    pub fn handle_resumed(&mut self, ctx: &mut Ctx<'_>) -> Option<u64> {
+        self.lost_send_at = None;
+        self.is_clean = false;
+        if self.needs_urgent_save {
+            return Some(self.save_before_send(ctx));
         }
-        self.touch(ctx);
-        self.barrier.filter(|generation| !ctx.lane.reached(*generation))
+        self.mark_changed(ctx);
+        self.required_generation.filter(|generation| !ctx.lane.reached(*generation))
     }
 
-    /// The outcome of a send is unknown.
-    pub fn unsettle(&mut self, now: Millis) {
-        self.unsettled_since = self.is_exact.then_some(now);
+    /// Records that a send got no reply, so the destination may still append it.
+    pub fn handle_unknown_outcome(&mut self, now: Millis) {
+        self.lost_send_at = self.maps_offsets.then_some(now);
     }
 
-    /// The feed pauses with no send in flight. `was_copying` means that it knows the destination.
+    /// Records that the feed pauses with no send in flight. `was_copying` means that a resume had
+    /// confirmed the destination's end.
     pub fn pause(&mut self, was_copying: bool) {
-        self.is_clean |= was_copying && self.unsettled_since.is_none();
+        self.is_clean |= was_copying && self.lost_send_at.is_none();
     }
 
-    /// Requests the last save. The stop is clean only if the outcome of every send is known.
+    /// Requests the last save before a shutdown, and returns its generation. The stop is saved as
+    /// clean only if the outcome of every send is known.
     pub fn close(&mut self, ctx: &mut Ctx<'_>, was_copying: bool) -> u64 {
-        self.entry.clean_stop = (was_copying || self.is_clean) && self.unsettled_since.is_none();
-        self.save_first(ctx)
+        self.entry.clean_stop = (was_copying || self.is_clean) && self.lost_send_at.is_none();
+        self.save_before_send(ctx)
     }
 
-    /// Starts a copy from upstream offset `start` to destination offset `end`. `created_at` holds
-    /// the creation times of the upstream and the destination topic.
-    pub fn start(&mut self, start: u64, end: u64, created_at: (u64, u64)) {
+    /// Starts a copy in which upstream offset `start` lands at destination offset `end`. If the
+    /// entry had a position, a new epoch begins.
+    pub fn start(
+        &mut self,
+        start: u64,
+        end: u64,
+        upstream_created_at: u64,
+        downstream_created_at: u64,
+    ) {
         if self.is_started {
             self.new_epoch();
         }
         self.map = OffsetMap::starting(start, end);
-        (self.is_started, self.needs_barrier) = (true, true);
-        (self.entry.position, self.entry.last) = (start, None);
-        (self.entry.upstream_created_at, self.entry.downstream_created_at) = created_at;
+        self.is_started = true;
+        self.needs_urgent_save = true;
+        self.entry.position = start;
+        self.entry.last = None;
+        self.entry.upstream_created_at = upstream_created_at;
+        self.entry.downstream_created_at = downstream_created_at;
         forget_sole_message(&mut self.entry, end);
     }
 
-    /// Records the message before a start, which is not copied.
-    pub fn anchor(&mut self, before: Option<LastMessage>) {
+    /// Records the message before the start of the copy. It is not copied, but later polls compare
+    /// with it to notice a replaced log.
+    pub fn set_anchor(&mut self, before: Option<LastMessage>) {
         self.entry.last = before;
     }
 
-    /// Starts the copy again from upstream offset `start`, to offset `end` of the destination topic
-    /// with this creation time. Records what that leaves out of the uncopied messages, and the
-    /// `strays` among them that a purged destination holds already.
+    /// Starts the copy again after the destination was lost: upstream offset `start` lands at
+    /// offset `end` of the topic created at `created_at`. Uncopied messages below `start` are
+    /// recorded as a gap. `stray_messages` messages reached the destination after its loss, and are
+    /// recorded as repeats if they are sent again.
     pub fn refill(
         &mut self,
         ctx: &Ctx<'_>,
         start: u64,
-        (end, strays): (u64, u64),
+        end: u64,
+        stray_messages: u64,
         created_at: u64,
     ) {
         let (position, found_at) = (self.entry.position, ctx.now.wall.0);
         let is_same_topic = created_at == self.entry.downstream_created_at;
-        let lacks_sole = is_same_topic && self.is_exact && end == 0 && self.known_end() == Some(1);
+        let lacks_sole =
+            is_same_topic && self.maps_offsets && end == 0 && self.expected_end() == Some(1);
         let sole = self.map.upstream(0).filter(|_| lacks_sole);
-        let next = position.saturating_add(if is_same_topic { strays } else { 0 });
+        let next = position.saturating_add(if is_same_topic { stray_messages } else { 0 });
         if start > next {
             self.record_gap(Gap { first: next, last: start - 1, found_at }, start - next);
         } else if position.max(start) < next {
@@ -241,52 +273,54 @@ impl Ledger {
                 found_at,
             });
         }
-        self.start(start, end, (self.entry.upstream_created_at, created_at));
+        self.start(start, end, self.entry.upstream_created_at, created_at);
         if let Some(offset) = sole {
             self.entry.record_repeat(Repeat { first: offset, last: offset, found_at });
-            self.uncount(1);
+            self.count_lost(1);
         }
     }
 
-    /// The destination has acked the batch that begins at the position.
+    /// Moves the position past `batch`, which the destination has acked. The batch must begin at
+    /// the position.
     pub fn advance(&mut self, ctx: &mut Ctx<'_>, batch: &Batch) {
         self.sole_message_was_lost(ctx);
         self.entry.position = batch.next_offset();
         let last = batch.last();
         self.entry.last =
             last.map(|last| LastMessage { offset: last.offset, fingerprint: fingerprint(&last) });
-        self.count(u64::from(batch.count()));
+        self.count_copied(u64::from(batch.count()));
         self.entry.counters.bytes += batch.len() as u64;
         self.is_clean = false;
-        self.touch(ctx);
+        self.mark_changed(ctx);
     }
 
-    /// Adopts what a comparison found: the destination ends at `end`, with the message `last`,
-    /// and that corresponds to upstream offset `position`.
+    /// Takes over the result of a comparison: the destination ends at `end`, which corresponds to
+    /// upstream offset `position`, and its last message is `last`. If the position moves back, a
+    /// new epoch begins.
     pub fn adopt(&mut self, ctx: &Ctx<'_>, position: u64, end: u64, last: Option<Fingerprint>) {
         // Counts use destination offsets, because upstream offsets may span a gap.
-        let known = self.known_end().unwrap_or(end);
-        if end == 0 && known == 1 {
+        let expected_end = self.expected_end().unwrap_or(end);
+        if end == 0 && expected_end == 1 {
             let found_at = ctx.now.wall.0;
             self.entry.record_repeat(Repeat { first: position, last: position, found_at });
         }
         if position < self.entry.position {
-            self.explain_epoch(format!(
+            self.record_epoch_cause(format!(
                 "the destination lost its tail: messages from upstream offset {position} to {} \
                  are sent again",
                 self.entry.position - 1
             ));
-            self.uncount(self.map.count(end, known));
+            self.count_lost(self.map.count(end, expected_end));
             self.map.forget_holes(end);
             self.new_epoch();
-            self.needs_barrier = true;
+            self.needs_urgent_save = true;
         } else if position > self.entry.position {
-            self.count(self.map.count(known, end));
-        } else if end < known {
-            self.explain_epoch("the destination lost messages that upstream never had".into());
+            self.count_copied(self.map.count(expected_end, end));
+        } else if end < expected_end {
+            self.record_epoch_cause("the destination lost messages that upstream never had".into());
             self.map.forget_holes(end);
             self.new_epoch();
-            self.needs_barrier = true;
+            self.needs_urgent_save = true;
         }
         let end = self.map.shared_end(end);
         let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
@@ -302,23 +336,26 @@ impl Ledger {
         self.entry.position = position;
     }
 
-    /// Skips to upstream offset `to`, which will land at destination offset `end`.
+    /// Moves the position forward to upstream offset `to`, which will land at destination offset
+    /// `end`, and records the offsets in between as a gap.
     pub fn skip(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
         let from = self.entry.position;
-        // Whether a sole message is a gap is decided by the next append.
+        // A sole message is not recorded as a gap yet, because only the next append shows whether
+        // it was lost.
         let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
             // Count only the offsets that no earlier gap has counted. The offset map and the saved
             // gap records each omit some earlier gaps, so both overestimate: take the lower count.
-            self.record_gap(gap, self.map.newly_missing(&gap).min(self.unrecorded(from..to)));
+            self.record_gap(gap, self.map.newly_missing(&gap).min(self.count_unrecorded(from..to)));
         }
         self.continue_at(to, end);
     }
 
     /// How many of these offsets are in no gap record.
-    fn unrecorded(&self, offsets: Range<u64>) -> u64 {
-        let mut gaps: Vec<_> = self.entry.gaps.iter().map(|it| (it.first, it.last + 1)).collect();
+    fn count_unrecorded(&self, offsets: Range<u64>) -> u64 {
+        let mut gaps: Vec<_> =
+            self.entry.gaps.iter().map(|gap| (gap.first, gap.last + 1)).collect();
         gaps.sort_unstable();
         let (mut next, mut count) = (offsets.start, 0);
         for (first, end) in gaps.into_iter().chain([(offsets.end, offsets.end)]) {
@@ -328,7 +365,8 @@ impl Ledger {
         count
     }
 
-    /// Like [`Ledger::skip`] without a gap record, for offsets that upstream has skipped.
+    /// Like [`MirrorCheckpoint::skip`], but records no gap. This is for a hole: offsets that
+    /// upstream never gave to a message.
     pub fn continue_at(&mut self, to: u64, end: u64) {
         self.map.push(to, end);
         self.entry.position = to;
@@ -337,8 +375,9 @@ impl Ledger {
     /// Leaves out the message at the position and requests the save. A gap record that ends right
     /// before it grows by one.
     pub fn skip_message(&mut self, ctx: &mut Ctx<'_>) {
-        let (offset, end) = (self.entry.position, self.known_end().unwrap_or(0));
-        // A lost tail and a hole in the destination bring a skipped message up again.
+        let (offset, end) = (self.entry.position, self.expected_end().unwrap_or(0));
+        // The same message is skipped again when the feed copies a lost tail again. It is counted
+        // only once.
         let is_recorded = self.entry.has_gap_at(offset);
         match self.entry.gaps.last_mut().filter(|gap| gap.last + 1 == offset) {
             _ if is_recorded => {}
@@ -352,13 +391,13 @@ impl Ledger {
             }
         }
         self.continue_at(offset + 1, end);
-        self.save_first(ctx);
+        self.save_before_send(ctx);
     }
 
-    /// Undoes the latest [`Ledger::skip_message`] calls, which began at `first`. Nothing has been
-    /// copied since.
-    pub fn take_back(&mut self, ctx: &mut Ctx<'_>, first: u64) {
-        let (end, skipped) = (self.known_end().unwrap_or(0), first..self.entry.position);
+    /// Undoes the latest calls of [`MirrorCheckpoint::skip_message`], so that copying continues at
+    /// upstream offset `first`. Nothing may have been copied since those calls.
+    pub fn undo_skips(&mut self, ctx: &mut Ctx<'_>, first: u64) {
+        let (end, skipped) = (self.expected_end().unwrap_or(0), first..self.entry.position);
         let FeedState { gaps, counters, .. } = &mut self.entry;
         gaps.retain_mut(|gap| {
             if !skipped.contains(&gap.last) {
@@ -373,11 +412,12 @@ impl Ledger {
         self.continue_at(first, end);
         self.epoch_cause = Some("messages that were skipped are sent again".into());
         self.new_epoch();
-        self.save_first(ctx);
+        self.save_before_send(ctx);
     }
 
-    /// The next recorded gap above the position, which a destination that lost its tail leaves.
-    /// Upstream may still have those messages, but the saved map has no place for them.
+    /// The next recorded gap at or above the position. There is one when the position has moved
+    /// back because the destination lost its tail. The feed skips the gap again even if upstream
+    /// has the messages, because the saved map has no destination offsets for them.
     pub fn gap_ahead(&self) -> Option<Range<u64>> {
         let pieces = self.map.pieces();
         let steps = pieces.iter().zip(pieces.iter().skip(1));
@@ -388,27 +428,29 @@ impl Ledger {
         ahead.find(|gap| self.entry.has_gap_at(gap.start))
     }
 
-    /// The position has reached [`Ledger::gap_ahead`], which ends before `to`.
+    /// Moves the position over the gap from [`MirrorCheckpoint::gap_ahead`], to the offset `to`
+    /// after it.
     pub fn pass_gap(&mut self, ctx: &mut Ctx<'_>, to: u64) {
         self.entry.position = to;
-        self.touch(ctx);
+        self.mark_changed(ctx);
     }
 
-    /// The destination has skipped offsets: upstream offset `position` has landed at offset `to`.
-    /// [`Ledger::adopt`] follows.
+    /// Records a hole in the destination's log: upstream offset `position` has landed at offset
+    /// `to`, higher than expected. Call [`MirrorCheckpoint::adopt`] afterwards.
     pub fn record_hole(&mut self, ctx: &Ctx<'_>, position: u64, to: u64) {
         self.sole_message_was_lost(ctx);
         self.map.push_hole(position, to);
-        self.needs_barrier = true;
+        self.needs_urgent_save = true;
     }
 
-    /// The upstream offset of the sole message, while its fate is open.
+    /// The upstream offset of the sole message, while it is unknown whether that was lost or has
+    /// expired. See the module's description.
     pub fn sole_message(&self) -> Option<u64> {
         let repeat = self.entry.repeats.last().filter(|repeat| repeat.len() == 1)?;
-        (self.known_end() == Some(0) && self.is_exact).then_some(repeat.first)
+        (self.expected_end() == Some(0) && self.maps_offsets).then_some(repeat.first)
     }
 
-    /// The destination has assigned offset 0 again.
+    /// Records that the sole message was lost, because the destination has assigned offset 0 again.
     pub fn sole_message_was_lost(&mut self, ctx: &Ctx<'_>) {
         let Some(offset) = self.sole_message() else { return };
         forget_sole_message(&mut self.entry, 0);
@@ -417,16 +459,17 @@ impl Ledger {
         }
     }
 
-    /// The destination has continued at offset 1.
+    /// Records that retention had removed the sole message, because the destination has continued
+    /// at offset 1.
     pub fn sole_message_had_expired(&mut self) {
         let Some(offset) = self.sole_message() else { return };
         if offset < self.entry.position {
             self.entry.repeats.pop();
         }
-        self.count(u64::from(self.was_passed_over(offset)));
+        self.count_copied(u64::from(self.was_passed_over(offset)));
         self.map.push(self.entry.position, 1);
         self.entry.deltas = self.map.pieces().to_vec();
-        self.needs_barrier = true;
+        self.needs_urgent_save = true;
     }
 
     /// Whether the offset was neither sent again nor recorded as a gap.
@@ -434,27 +477,28 @@ impl Ledger {
         offset < self.entry.position && !self.entry.has_gap_at(offset)
     }
 
-    /// `missing` offsets of the gap are in no earlier gap.
+    /// Records a gap. `missing` is the number of its offsets that no earlier gap has counted.
     fn record_gap(&mut self, gap: Gap, missing: u64) {
-        self.error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
+        self.record_error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
         self.entry.record_gap(gap, missing);
-        // Missed messages in the gap were copied once and will not be copied again.
-        self.count(missing.min(self.missed));
+        // Messages that the destination lost and that lie in this gap will never be copied again,
+        // so they return to the saved count now.
+        self.count_copied(missing.min(self.lost_after_ack));
     }
 
-    fn count(&mut self, messages: u64) {
+    fn count_copied(&mut self, messages: u64) {
         self.entry.counters.messages += messages;
-        self.missed = self.missed.saturating_sub(messages);
+        self.lost_after_ack = self.lost_after_ack.saturating_sub(messages);
     }
 
-    /// The destination lacks this many messages that were counted.
-    fn uncount(&mut self, messages: u64) {
+    /// Takes messages that the destination has lost out of the saved count.
+    fn count_lost(&mut self, messages: u64) {
         let lost = messages.min(self.entry.counters.messages);
         self.entry.counters.messages -= lost;
-        self.missed += lost;
+        self.lost_after_ack += lost;
     }
 
-    /// Only a new epoch lets the watermark move back (I1).
+    /// Begins a new epoch, which is the only way for the position to move back (I1).
     fn new_epoch(&mut self) {
         self.entry.epoch += 1;
         self.entry.counters.resets += 1;

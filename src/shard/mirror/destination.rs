@@ -1,75 +1,260 @@
-//! Relates the resets of a feed's connection to the size of its sends: see
-//! [`crate::fanout::send_limit`]. A lost send is an unknown outcome like any other, so the smaller
-//! sends begin where resume finds the destination's end.
+//! The destination side of a mirror feed: its node, its queue of records, and its latest send.
+//!
+//! A send that gets no reply may or may not have been appended. This type remembers such a *lost*
+//! send until the next resume has read the destination's end, and closes the connection so that no
+//! later send can follow it (I2). It also notices when the destination resets the connection
+//! because a send is too large; see [`crate::fanout::send_limit`].
 
-use super::parts::Parts;
+use super::leader::DestinationLeader;
+use super::parts::Transition;
 use crate::batch::SourceKey;
+use crate::commit::policy::Backoff;
+use crate::fanout::dispatch::Writer;
 use crate::fanout::send_limit::{Resets, SMALL_SEND};
-use crate::shard::event::{ConnFailure, Output};
+use crate::shard::cluster::rotation::Dialer;
+use crate::shard::event::{ConnFailure, ConnId, FeedSpec, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::{Condition, Status, reason};
+use crate::time::Millis;
 
-#[derive(Debug, Default)]
-pub(super) struct Oversize {
-    pub resets: Resets,
-    /// The frame size and the message count of the latest send.
-    pub sent: (usize, u32),
-    /// That send has ended with its connection, whose cause is not known yet.
-    pub is_lost: bool,
+/// The first upstream offset of a batch, the offset after it, and its number of messages.
+type BatchExtent = (u64, u64, u32);
+
+/// A send that the destination had the chance to answer, but did not.
+pub(super) struct UnansweredSend {
+    pub batch: BatchExtent,
+    /// When the destination had last acked any feed of the source, at the time of this send.
+    pub acked_before: Option<Millis>,
 }
 
-impl Oversize {
-    pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>, source: &SourceKey) {
-        self.resets.handle_ack(self.sent.0);
-        if let Some((unusual, text)) = ctx.send_limit.handle_ack(self.sent.0) {
-            ctx.out.push(Output::ToControl(ShardMessage::Note {
-                source: source.clone(),
-                unusual,
-                text,
-            }));
+#[derive(Default)]
+struct LatestSend {
+    frame_len: usize,
+    messages: u32,
+    /// See [`UnansweredSend::acked_before`].
+    acked_before: Option<Millis>,
+}
+
+pub(super) struct Destination {
+    leader: DestinationLeader,
+    writer: Writer,
+    latest_send: LatestSend,
+    /// The batch of a send whose outcome is unknown.
+    lost_batch: Option<BatchExtent>,
+    /// Whether the destination had the chance to answer the lost send. If the connection ended for
+    /// another reason, the missing reply says nothing about the messages.
+    is_unanswered: bool,
+    /// The connection ended during the latest send, and the shard has not yet said why.
+    awaits_conn_error: bool,
+    /// The recent connection resets that happened during a send.
+    resets: Resets,
+    /// Whether the destination has accepted no send for a while.
+    is_outage: bool,
+    outage_backoff: Backoff,
+}
+
+impl Destination {
+    pub fn new(spec: &FeedSpec, ctx: &mut Ctx<'_>, backoff: &Backoff) -> Destination {
+        let dialer = Dialer {
+            feed: spec.id,
+            source: spec.plan.key.clone(),
+            cluster: spec.plan.to.clone(),
+            backoff: backoff.clone(),
+        };
+        Destination {
+            leader: DestinationLeader::new(dialer, ctx),
+            writer: Writer::default(),
+            latest_send: LatestSend::default(),
+            lost_batch: None,
+            is_unanswered: false,
+            awaits_conn_error: false,
+            resets: Resets::default(),
+            is_outage: false,
+            outage_backoff: backoff.clone(),
         }
     }
 
-    /// Whether the destination has closed the connection on a send that cannot be too large.
-    pub fn is_small_reset(&self, cause: &ConnFailure) -> bool {
-        self.is_lost && self.sent.0 <= SMALL_SEND && matches!(cause, ConnFailure::Lost(_))
+    /// The connection to the node that the feed currently sends to.
+    pub fn conn(&self) -> ConnId {
+        self.leader.conn()
     }
 
-    /// The connection to the destination has ended. Returns the detail for status if the size of a
-    /// send is the likely cause.
+    pub fn leader(&self) -> &DestinationLeader {
+        &self.leader
+    }
+
+    pub fn leader_mut(&mut self) -> &mut DestinationLeader {
+        &mut self.leader
+    }
+
+    pub fn writer(&self) -> &Writer {
+        &self.writer
+    }
+
+    pub fn writer_mut(&mut self) -> &mut Writer {
+        &mut self.writer
+    }
+
+    /// Closes the connection. The shard opens a new one.
+    pub fn close(&self, ctx: &mut Ctx<'_>) {
+        ctx.conns.close_slot(self.conn(), ctx.out);
+    }
+
+    /// Records a send that is about to go out, in case it gets no reply.
+    pub fn begin_send(&mut self, frame_len: usize, messages: u32, acked_before: Option<Millis>) {
+        self.latest_send = LatestSend { frame_len, messages, acked_before };
+    }
+
+    pub fn latest_frame_len(&self) -> usize {
+        self.latest_send.frame_len
+    }
+
+    /// Records that the latest send was acked, which shows that its size and its node are usable.
+    pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>, source: &SourceKey) {
+        let frame_len = self.latest_send.frame_len;
+        self.resets.handle_ack(frame_len);
+        if let Some((unusual, text)) = ctx.send_limit.handle_ack(frame_len) {
+            let source = source.clone();
+            ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
+        }
+        self.leader.handle_accepted();
+    }
+
+    /// Forgets earlier refusals and ends an outage, because the feed has nothing left to send.
+    pub fn handle_caught_up(&mut self) {
+        self.leader.handle_accepted();
+        self.end_outage();
+    }
+
+    /// Records that the node refused a send because it is not the partition's primary. Once it has
+    /// refused for too long, an outage begins, and the result says where to try next.
+    pub fn handle_not_accepted(&mut self, ctx: &Ctx<'_>) -> Option<Transition> {
+        let transition = self.leader.handle_refusal(ctx);
+        self.is_outage |= transition.is_some();
+        transition
+    }
+
+    /// Whether a node has refused a send, and none has accepted one since.
+    pub fn is_refusing(&self) -> bool {
+        self.leader.is_refusing()
+    }
+
+    /// Records that the connection ended before the reply to the latest send.
+    pub fn handle_lost_reply(&mut self) {
+        self.awaits_conn_error = true;
+    }
+
+    /// Gives up the send in flight, and closes its connection so that no send can follow it.
+    pub fn abandon_send(&mut self, ctx: &mut Ctx<'_>, is_unanswered: bool) {
+        self.lost_batch = self.writer.outstanding();
+        self.is_unanswered = is_unanswered;
+        self.writer.lost();
+        self.close(ctx);
+    }
+
+    pub fn has_lost_send(&self) -> bool {
+        self.lost_batch.is_some()
+    }
+
+    pub fn forget_lost_send(&mut self) {
+        self.lost_batch = None;
+        self.is_unanswered = false;
+    }
+
+    /// Forgets the lost send, now that the destination is known to end at upstream offset
+    /// `position`. Returns the send if its messages may be the reason for the missing reply.
+    pub fn resolve_lost_send(&mut self, position: u64) -> Option<UnansweredSend> {
+        let batch @ (first_offset, ..) = self.lost_batch.take()?;
+        if first_offset != position {
+            // The send was appended, so its size was not at fault.
+            self.resets = Resets::default();
+        }
+        let acked_before = self.latest_send.acked_before;
+        self.is_unanswered.then_some(UnansweredSend { batch, acked_before })
+    }
+
+    /// If the destination reset the connection on a send that is too small to exceed any limit,
+    /// counts that send as unanswered: its content may be the cause.
+    pub fn blame_small_send(&mut self, cause: &ConnFailure) {
+        let is_small = self.latest_send.frame_len <= SMALL_SEND;
+        self.is_unanswered |=
+            self.awaits_conn_error && is_small && matches!(cause, ConnFailure::Lost(_));
+    }
+
+    /// Handles the end of the connection. After a fault the feed returns to a configured address.
+    /// Returns a status detail if the size of the latest send is the likely cause.
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
+        let detail = self.count_reset(ctx, cause);
+        if cause.is_fault() {
+            self.leader.use_configured(ctx);
+        }
+        detail
+    }
+
+    fn count_reset(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
         if cause.is_dial_failure() {
             self.resets = Resets::default();
             ctx.send_limit.handle_outage();
         }
-        if !std::mem::take(&mut self.is_lost) || !matches!(cause, ConnFailure::Lost(_)) {
+        if !std::mem::take(&mut self.awaits_conn_error) || !matches!(cause, ConnFailure::Lost(_)) {
             return None;
         }
-        let (frame, messages) = self.sent;
-        self.resets.handle_reset(frame, messages);
-        let is_suspect = ctx.send_limit.handle_reset(ctx.now.mono, frame, &self.resets);
-        is_suspect
-            .then(|| format!("the destination closed the connection on a send of {frame} bytes"))
+        let LatestSend { frame_len, messages, .. } = self.latest_send;
+        self.resets.handle_reset(frame_len, messages);
+        let is_suspect = ctx.send_limit.handle_reset(ctx.now.mono, frame_len, &self.resets);
+        is_suspect.then(|| {
+            format!("the destination closed the connection on a send of {frame_len} bytes")
+        })
     }
-}
 
-/// Names the message that the destination refuses, in place of what each new attempt reports.
-pub(super) fn condition(parts: &Parts, conns: &Conns, own: Condition) -> Condition {
-    let Some(frame) = parts.oversize.resets.refused_message() else { return own };
-    let is_reset = own.reason == reason::DESTINATION_UNREACHABLE.code
-        && matches!(conns.slot(parts.down()).down_cause, None | Some(ConnFailure::Lost(_)));
-    let is_attempt = matches!(own.status, Status::Starting | Status::Running)
-        || own.reason == reason::STALLED.code;
-    if !is_reset && !is_attempt {
-        return own;
+    /// The frame size of a single message on which the destination keeps resetting the connection.
+    pub fn refused_frame_len(&self) -> Option<usize> {
+        self.resets.refused_message()
     }
-    let detail = format!(
-        "the destination closes the connection on the message at upstream offset {}, which needs \
-         a frame of {frame} bytes",
-        parts.ledger.position()
-    );
-    let reason::Reason { code, status, advice } = reason::MIRRORED_TOO_LARGE;
-    Condition { status, reason: code, detail, advice, since: own.since }
+
+    /// While the destination resets the connection on the message at `position`, returns a
+    /// condition that says so. Otherwise status would alternate between connecting and resuming.
+    pub fn explain_resets(&self, conns: &Conns, position: u64, own: Condition) -> Condition {
+        let Some(frame_len) = self.refused_frame_len() else { return own };
+        let is_reset = own.reason == reason::DESTINATION_UNREACHABLE.code
+            && matches!(conns.slot(self.conn()).down_cause, None | Some(ConnFailure::Lost(_)));
+        let is_attempt = matches!(own.status, Status::Starting | Status::Running)
+            || own.reason == reason::STALLED.code;
+        if !is_reset && !is_attempt {
+            return own;
+        }
+        let detail = format!(
+            "the destination closes the connection on the message at upstream offset {position}, \
+             which needs a frame of {frame_len} bytes"
+        );
+        let reason::Reason { code, status, advice } = reason::MIRRORED_TOO_LARGE;
+        Condition { status, reason: code, detail, advice, since: own.since }
+    }
+
+    /// Forgets the failures that the skipped message at `offset` caused. With `sends_next_alone`,
+    /// the message after it gets a send of its own.
+    pub fn handle_skipped(&mut self, offset: u64, sends_next_alone: bool) {
+        let next = offset + 1;
+        self.writer.isolate(next..next + u64::from(sends_next_alone), 1);
+        self.resets = Resets::default();
+        self.end_outage();
+    }
+
+    pub fn is_outage(&self) -> bool {
+        self.is_outage
+    }
+
+    /// Begins or continues an outage, and returns when to try again. The delay grows each time.
+    pub fn back_off(&mut self, ctx: &mut Ctx<'_>) -> Millis {
+        self.is_outage = true;
+        ctx.now.mono + self.outage_backoff.failed(ctx.rng)
+    }
+
+    /// Ends the outage, and returns whether there was one.
+    pub fn end_outage(&mut self) -> bool {
+        self.outage_backoff.reset();
+        std::mem::take(&mut self.is_outage)
+    }
 }

@@ -1,4 +1,4 @@
-//! What the control thread has found or decided for a mirror feed.
+//! The messages that the control thread sends to a mirror feed.
 
 use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::control::StopCause;
@@ -6,33 +6,40 @@ use crate::statefile::held_topics::TopicHold;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum MirrorEvent {
-    /// The feed's part of the control file, with the detail of the stop. It precedes the feed.
-    Recalled { start: Option<Start>, stop: Option<(StopCause, String)> },
-    /// The upstream topic is a copy of the destination, as this detail says, so the feed stops.
-    Echo(String),
-    /// A lookup has shown the feed's destination with neither messages nor offsets. The topic has
-    /// this many partitions.
+    /// What the control file holds for this partition: its fixed start, and the cause and detail of
+    /// its open stop. The event is sent before the feed is added.
+    Recalled { start: Option<FixedStart>, stop: Option<(StopCause, String)> },
+    /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
+    /// The feed stops with this detail.
+    LoopDetected(String),
+    /// A topic lookup shows that the feed's destination partition has never been written to. The
+    /// value is the topic's number of partitions.
     DestinationEmpty(u32),
-    /// A lookup has shown this end of the destination, which a former owner may have moved.
+    /// A topic lookup shows this end offset at the destination. If it is higher than the feed
+    /// expects, someone else has written there, such as the partition's former owner in a group.
     DestinationEnd(u64),
-    /// Whether the topic is a discovered one that upstream has deleted. This changes only status.
+    /// Whether upstream has deleted the topic, which a pattern had matched. This changes only the
+    /// feed's status.
     UpstreamDeleted(bool),
-    /// Whether a cutover of the topic alone pauses the feed.
+    /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.
     Hold(Option<TopicHold>),
-    /// The source's policies, unless they are the defaults. They precede the feed.
+    /// The source's settings that the released `MirrorPlan` has no field for. The event is sent
+    /// before the feed is added, and only if a setting differs from its default.
     Policies { on_bad_record: BadRecordPolicy, is_throttled: bool, connections: MaxConnections },
     /// The bytes per second that all feeds of the source on this shard may read together.
     Rate(u64),
 }
 
-/// Where a copy begins, as it was fixed when upstream was first seen.
+/// The offset at which a copy begins. The control thread fixes and saves it when it first sees the
+/// upstream topic, so that `latest` does not move while the destination is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Start {
+pub(crate) struct FixedStart {
     /// The creation time of the upstream topic that `offset` belongs to.
     pub created_at: u64,
     /// Everything below the offset was copied by Iggy's connector.
     pub is_imported: bool,
-    /// `initial_offset` is a time. The feed treats the offset like a fixed `latest`.
+    /// The offset was found from a time in `initial_offset`. The feed treats it like a fixed
+    /// `latest`.
     pub is_timed: bool,
     pub offset: u64,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.

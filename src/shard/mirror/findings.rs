@@ -1,9 +1,14 @@
-//! What the control thread's lookups have shown of a feed's topics, until the feed's next turn.
+//! Acts on what the control thread's regular lookups show about a feed's topics.
+//!
+//! An idle feed sends nothing, so it would not notice by itself that its destination was purged or
+//! that another producer writes to it. A *probe* is a small poll of the destination that checks
+//! such a finding.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
-use super::compare::{COMPARE_BYTES, last_len};
-use super::parts::{Flow, Parts, RECHECK_AFTER, Transition, fail};
+use super::compare::{COMPARE_BYTES, last_message_len};
+use super::parts::{FeedParts, Flow, RECHECK_AFTER, Transition, fail};
 use super::send;
 use super::stop::OpenStop;
 use crate::batch::TopicName;
@@ -16,19 +21,20 @@ use crate::time::{Millis, Now};
 
 /// The reply limit of a probe, without the message that it may return.
 const PROBE_REPLY: u64 = 4096;
-/// A probe polls this far beyond the end, which no send reaches while the probe is in flight.
+/// A probe polls this far beyond the destination's end, so that it returns no message even if sends
+/// are appended meanwhile.
 const PROBE_DISTANCE: u64 = 1 << 32;
-/// Where a probe polls a partition whose end is unknown.
+/// The offset that a probe polls in a partition whose end is unknown.
 const BEYOND_ANY_END: u64 = 1 << 62;
 
 #[derive(Debug, Default)]
-pub(super) struct Findings {
-    /// See [`DestinationEmpty`](super::event::MirrorEvent::DestinationEmpty).
+pub(super) struct ControlFindings {
+    /// The topic's number of partitions, if a lookup has shown the destination as empty.
     pub empty: Option<u32>,
-    /// See [`DestinationEnd`](super::event::MirrorEvent::DestinationEnd).
+    /// The destination's end offset, if a lookup has shown one.
     pub end: Option<u64>,
-    /// See [`Echo`](super::event::MirrorEvent::Echo).
-    pub echo: Option<String>,
+    /// The detail to stop with, if the upstream topic is itself a copy of the destination.
+    pub loop_detail: Option<String>,
     /// The destination partitions of a balanced copy that are yet to be probed.
     unprobed: Range<u32>,
     emptiness: Option<Emptiness>,
@@ -39,138 +45,158 @@ pub(super) struct Findings {
 struct Emptiness {
     since: Millis,
     seen_at: Millis,
-    /// The feed's position throughout.
+    /// The feed's position, which has not moved during the period.
     position: u64,
 }
 
-impl Findings {
-    /// Takes the findings, and returns what follows from them.
-    pub fn judge(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, is_copying: bool) -> Flow {
-        let (empty, end, echo) = (self.empty.take(), self.end.take(), self.echo.take());
-        if let Some(detail) = echo.filter(|_| !ctx.draining) {
+impl ControlFindings {
+    /// Acts on the findings that have arrived since the feed's last turn, and clears them.
+    pub fn apply(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, is_copying: bool) -> Flow {
+        let (empty, end, loop_detail) =
+            (self.empty.take(), self.end.take(), self.loop_detail.take());
+        if let Some(detail) = loop_detail.filter(|_| !ctx.draining) {
             return fail(reason::ECHO, detail);
         }
         if !is_copying {
-            return Ok(());
+            return Continue(());
         }
-        let is_idle =
-            parts.writer.is_empty() && parts.health.since_moved(ctx.now.mono) >= RECHECK_AFTER;
-        let known = parts.ledger.known_end().filter(|known| is_idle && *known > 0);
-        if let Some((known, partitions)) = known.zip(empty) {
-            self.check_empty(parts, ctx, known, partitions)?;
+        let is_idle = parts.destination.writer().is_empty()
+            && parts.health.time_since_progress(ctx.now.mono) >= RECHECK_AFTER;
+        let expected_end =
+            parts.checkpoint.expected_end().filter(|expected_end| is_idle && *expected_end > 0);
+        if let Some((expected_end, partitions)) = expected_end.zip(empty) {
+            self.check_empty(parts, ctx, expected_end, partitions)?;
         }
-        end.map_or(Ok(()), |end| send::check_end(parts, end))
+        end.map_or(Continue(()), |end| send::check_end(parts, end))
     }
 
-    /// The detail of [`reason::DESTINATION_EMPTY`], while lookups keep showing that.
-    pub fn note(&self, parts: &Parts, now: Now) -> Option<String> {
+    /// The detail of [`reason::DESTINATION_EMPTY`], as long as lookups keep showing an empty
+    /// destination.
+    pub fn empty_destination_detail(&self, parts: &FeedParts, now: Now) -> Option<String> {
         let Emptiness { since, seen_at, .. } = self.emptiness(parts, now.mono)?;
-        let (name, copied) = (&parts.topic.downstream, parts.ledger.known_end()?);
-        // One lookup may trail an ack.
+        let (name, copied) = (&parts.config.topic.downstream, parts.checkpoint.expected_end()?);
+        // Require a second lookup, because a single one may not include a recent ack yet.
         (seen_at > since).then(|| {
             format!("destination {name} shows none of the {copied} messages that were copied")
         })
     }
 
-    fn emptiness(&self, parts: &Parts, now: Millis) -> Option<Emptiness> {
-        let longest = 2 * parts.plan.discovery_interval + parts.plan.to.request_timeout;
-        let is_current = |it: &Emptiness| now.since(it.seen_at) <= longest;
-        self.emptiness.filter(is_current).filter(|it| it.position == parts.ledger.position())
+    fn emptiness(&self, parts: &FeedParts, now: Millis) -> Option<Emptiness> {
+        let longest =
+            2 * parts.config.plan.discovery_interval + parts.config.plan.to.request_timeout;
+        let is_current = |period: &Emptiness| now.since(period.seen_at) <= longest;
+        self.emptiness
+            .filter(is_current)
+            .filter(|period| period.position == parts.checkpoint.position())
     }
 
-    /// The destination of a balanced copy shows no message now. Returns since when it has not.
-    fn handle_emptiness(&mut self, parts: &Parts, now: Millis) -> Millis {
-        let since = self.emptiness(parts, now).map_or(now, |known| known.since);
-        self.emptiness = Some(Emptiness { since, seen_at: now, position: parts.ledger.position() });
+    /// Records that the destination of a balanced copy shows no message, and returns since when it
+    /// has shown none.
+    fn handle_emptiness(&mut self, parts: &FeedParts, now: Millis) -> Millis {
+        let since = self.emptiness(parts, now).map_or(now, |period| period.since);
+        self.emptiness =
+            Some(Emptiness { since, seen_at: now, position: parts.checkpoint.position() });
         since
     }
 
-    /// A lookup may trail a recent ack, so only a resume decides whether the copies are gone. A
-    /// node of 0.10 without a copy of the partition shows it as empty in every lookup. There the
-    /// feed first probes the primary with a poll, and goes on copying meanwhile.
+    /// Handles a lookup that shows an empty destination. The lookup may not include a recent ack,
+    /// so only a resume decides whether the copies are gone. A 0.10 node that has no replica of the
+    /// partition always shows it as empty. There the feed first probes the primary, and goes on
+    /// copying meanwhile.
     fn check_empty(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
-        known: u64,
+        expected_end: u64,
         partitions: u32,
     ) -> Flow {
-        if !ctx.conns.counters_lag(parts.down()) {
-            if parts.is_balanced() {
+        if !ctx.conns.counters_lag(parts.destination.conn()) {
+            if parts.config.is_balanced() {
                 self.handle_emptiness(parts, ctx.now.mono);
             }
-            return Err(Transition::Restart);
+            return Break(Transition::ResumeAgain);
         }
-        if !ctx.conns.is_up(parts.down()) {
-            return Ok(());
+        if !ctx.conns.is_up(parts.destination.conn()) {
+            return Continue(());
         }
-        // A balanced copy has no partition of its own, so it probes one after the other.
-        if parts.is_balanced() {
+        // A balanced copy writes to all partitions, so it probes them one after the other.
+        if parts.config.is_balanced() {
             if !parts.buffers.is_probing() {
                 self.unprobed = 0..partitions;
                 self.probe_next(parts, ctx);
             }
-            return Ok(());
+            return Continue(());
         }
-        // A poll beyond the end returns only the last offset. That is 0 for a single message too.
-        let (from, message) = match parts.ledger.entry().last {
-            _ if known > 1 => (PollFrom::Offset(known.saturating_add(PROBE_DISTANCE)), 0),
-            Some(_) => (PollFrom::First, last_len(&parts.ledger)),
+        // A poll beyond the end returns only the last offset. That is 0 both for an empty log and
+        // for a single message, so a single message is read instead.
+        let (from, message) = match parts.checkpoint.entry().last {
+            _ if expected_end > 1 => {
+                (PollFrom::Offset(expected_end.saturating_add(PROBE_DISTANCE)), 0)
+            }
+            Some(_) => (PollFrom::First, last_message_len(&parts.checkpoint)),
             None => (PollFrom::First, COMPARE_BYTES),
         };
         if message > COMPARE_BYTES {
-            // Only a resume can get the buffer for large messages.
-            return Err(Transition::Restart);
+            // Only a resume can get the oversize permit that this message needs.
+            return Break(Transition::ResumeAgain);
         }
         if parts.buffers.begin_probe(ctx, message + PROBE_REPLY) {
-            parts.poll_within(ctx, Purpose::Tail, from, 1, message + PROBE_REPLY);
+            parts.poll_with_limit(ctx, Purpose::Tail, from, 1, message + PROBE_REPLY);
         } else {
             self.empty = Some(partitions);
             ctx.wake(Some(ctx.now.mono + RECHECK_AFTER));
         }
-        Ok(())
+        Continue(())
     }
 
-    /// Without room for the probe, the next lookup starts them all again.
-    fn probe_next(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// Probes the next partition of a balanced copy. If there is no memory for the reply, the next
+    /// lookup starts all probes again.
+    fn probe_next(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
         if let Some(partition) = self.unprobed.next()
             && parts.buffers.begin_probe(ctx, PROBE_REPLY)
         {
-            let TopicName { stream, topic } = parts.topic.downstream.clone();
+            let TopicName { stream, topic } = parts.config.topic.downstream.clone();
             let from = PollFrom::Offset(BEYOND_ANY_END);
             let poll = Request::Poll { stream, topic, partition, from, count: 1 };
             parts.request(ctx, poll, Purpose::Tail, PROBE_REPLY);
         }
     }
 
-    /// Resumes unless the probe shows that the partition has an end. A send's ack tells that too.
+    /// Handles the reply to a probe. If the partition is not empty, or a send is on its way whose
+    /// ack will tell, nothing follows. Otherwise the feed resumes, or a balanced feed probes the
+    /// next partition.
     pub fn handle_probe(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         reply: &Result<Reply, Failure>,
     ) -> Flow {
         parts.buffers.end_probe(ctx);
-        let has_end =
-            matches!(reply, Ok(Reply::Polled(it)) if it.count > 0 || it.current_offset > 0);
-        match has_end || !parts.writer.is_empty() {
+        let has_end = match reply {
+            Ok(Reply::Polled(polled)) => polled.count > 0 || polled.current_offset > 0,
+            _ => false,
+        };
+        match has_end || !parts.destination.writer().is_empty() {
             true => self.emptiness = None,
-            false if !parts.is_balanced() => return Err(Transition::Restart),
+            false if !parts.config.is_balanced() => return Break(Transition::ResumeAgain),
             false if reply.is_err() => {}
             false if !self.unprobed.is_empty() => self.probe_next(parts, ctx),
             false => return self.handle_no_end(parts, ctx.now.mono),
         }
-        Ok(())
+        Continue(())
     }
 
-    /// Every partition of a balanced copy ends at offset 0, and so has had one message at most. A
-    /// server that is starting shows the same, so it has to last.
-    fn handle_no_end(&mut self, parts: &Parts, now: Millis) -> Flow {
-        let (since, copied) = (self.handle_emptiness(parts, now), parts.ledger.known_end());
+    /// Handles a balanced copy whose partitions all report offset 0, and so have had at most one
+    /// message each. A server that is starting reports the same, so the copies count as lost only
+    /// after `reset_grace`.
+    fn handle_no_end(&mut self, parts: &FeedParts, now: Millis) -> Flow {
+        let (since, copied) = (self.handle_emptiness(parts, now), parts.checkpoint.expected_end());
         let lost = copied.filter(|copied| *copied > u64::from(self.unprobed.end));
-        match lost.filter(|_| now.since(since) >= parts.plan.reset_grace) {
-            Some(copied) => Err(Transition::Emptied(OpenStop::purged(parts, copied).detail)),
-            None => Ok(()),
+        match lost.filter(|_| now.since(since) >= parts.config.plan.reset_grace) {
+            Some(copied) => Break(Transition::DestinationEmptied(
+                OpenStop::purged(&parts.config, copied).detail,
+            )),
+            None => Continue(()),
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Decides whether offsets that a poll jumped over are a gap or a hole, and where the copy goes on.
+//! Explains a *jump*: a poll that returned a higher offset than it asked for. The offsets in
+//! between are a *gap* if retention has removed their messages, and a *hole* if the server skipped
+//! them after a crash and they never had any.
 //!
 //! ```text
 //! the log begins ─┬─ above the cursor ─▶ a gap, if a second connection shows the same
@@ -6,10 +8,13 @@
 //!                                                                 └─ gone ──▶ another history
 //! ```
 //!
-//! The poll of the oldest message by its offset shows that the server heeds offsets at all.
+//! The oldest message is polled by its offset to check that the server honours the offset in a poll
+//! at all.
 
-use super::parts::{Flow, Parts, Transition, describe_offset, fail};
-use super::poll::distrust;
+use std::ops::ControlFlow::{Break, Continue};
+
+use super::parts::{FeedParts, Flow, PartitionQuery, Transition, describe_offset, fail};
+use super::poll::reject_reply;
 use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
@@ -21,20 +26,22 @@ use crate::status::reason;
 
 /// The next poll that explains a jump.
 #[derive(Clone, Copy, Debug, Default)]
-enum Query {
+enum JumpQuery {
+    /// The first message of the log.
     #[default]
     Earliest,
     /// The oldest message, at this offset.
     Oldest(u64),
     /// The last message that was read.
     Before(u64, Fingerprint),
-    /// The cursor once more.
+    /// The reader's cursor again, to see whether the same jump repeats.
     Again,
 }
 
-/// The offset at which the copy continues.
+/// The offset at which the copy continues after a jump, and whether the offsets before it are a gap
+/// or a hole.
 #[derive(Clone, Copy, Debug)]
-enum Skip {
+enum ExplainedJump {
     Gap(u64),
     Hole(u64),
 }
@@ -43,14 +50,15 @@ enum Skip {
 pub(super) struct GapDetector {
     /// The offset that a poll jumped to, until the queries explain it.
     jump: Option<u64>,
-    query: Query,
+    query: JumpQuery,
     is_querying: bool,
     /// Where the log begins, once a query has shown that.
     earliest: u64,
-    /// The cursor at which one connection has shown a gap.
+    /// The cursor at which a gap was seen once. It is accepted only if a new connection shows it
+    /// too.
     seen_at: Option<u64>,
-    /// Takes effect once everything before it is acked.
-    skip: Option<Skip>,
+    /// The explained jump. The position moves only once every message before it has been acked.
+    skip: Option<ExplainedJump>,
 }
 
 impl GapDetector {
@@ -63,71 +71,87 @@ impl GapDetector {
     }
 
     pub fn set_jump(&mut self, jump: Option<u64>) {
-        (self.jump, self.query, self.is_querying) = (jump, Query::Earliest, false);
+        self.jump = jump;
+        self.query = JumpQuery::Earliest;
+        self.is_querying = false;
     }
 
     pub fn forget_gap(&mut self) {
         self.skip = None;
     }
 
-    pub fn query(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// Sends the next query, unless one is in flight or there is no memory for its reply.
+    pub fn query(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
         if !self.is_querying && parts.buffers.borrow_for_query(ctx) {
             self.is_querying = true;
             let from = match self.query {
-                Query::Earliest => PollFrom::First,
-                Query::Oldest(offset) | Query::Before(offset, _) => PollFrom::Offset(offset),
-                Query::Again => PollFrom::Offset(parts.reader.cursor()),
+                JumpQuery::Earliest => PollFrom::First,
+                JumpQuery::Oldest(offset) | JumpQuery::Before(offset, _) => {
+                    PollFrom::Offset(offset)
+                }
+                JumpQuery::Again => PollFrom::Offset(parts.upstream.reader().cursor()),
             };
-            parts.poll(ctx, Purpose::Earliest, from, 1);
+            parts.query(ctx, PartitionQuery::one(Purpose::Earliest, from));
         }
     }
 
-    /// Returns a description of the loss if the jump hides that the last message read is gone.
+    /// Handles the reply to a query. Returns a detail for the operator if upstream has lost the
+    /// last message that was read, which means another history.
     pub fn handle_reply(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow<Option<String>> {
-        let Some(found) = self.jump.take() else { return Ok(None) };
+        let Some(found) = self.jump.take() else { return Continue(None) };
         let records = match record::scan(&polled.records, Verify::FramingOnly) {
             Ok(records) => records,
             Err(error) => {
-                distrust(parts, ctx, error.to_string());
-                return Ok(None);
+                reject_reply(parts, ctx, error.to_string());
+                return Continue(None);
             }
         };
         let message = records.iter().flat_map(Record::messages).next();
         let first = message.map(|message| message.offset);
-        let (cursor, end) = (parts.reader.cursor(), end_of_empty_reply(polled));
-        let is_all_read = parts.history.messages() <= cursor.saturating_sub(self.earliest);
+        let (cursor, end) = (parts.upstream.reader().cursor(), end_of_empty_reply(polled));
+        let is_all_read =
+            parts.upstream.history().message_count() <= cursor.saturating_sub(self.earliest);
         match self.query {
-            Query::Earliest if first == Some(found) && has_lost_everything(parts, found) => {
-                return Ok(Some(format!(
+            JumpQuery::Earliest if first == Some(found) && has_lost_everything(parts, found) => {
+                return Continue(Some(format!(
                     "the log begins at offset {found} as after a crash, and retention cannot have \
                      removed the messages that were read below {cursor}"
                 )));
             }
-            Query::Earliest => self.handle_earliest(parts, ctx, found, (first, end))?,
-            Query::Oldest(offset) if first == Some(offset) => {
-                let saved = parts.ledger.entry().last.map(|it| (it.offset, it.fingerprint));
-                let last = parts.reader.last_read().or(saved).filter(|(at, _)| *at >= offset);
-                self.follow(found, last.map_or(Query::Again, |(at, it)| Query::Before(at, it)));
+            JumpQuery::Earliest => self.handle_earliest(parts, ctx, found, first, end)?,
+            JumpQuery::Oldest(offset) if first == Some(offset) => {
+                let saved =
+                    parts.checkpoint.entry().last.map(|last| (last.offset, last.fingerprint));
+                let last =
+                    parts.upstream.reader().last_read().or(saved).filter(|(at, _)| *at >= offset);
+                self.continue_with(
+                    found,
+                    last.map_or(JumpQuery::Again, |(at, message)| JumpQuery::Before(at, message)),
+                );
             }
-            Query::Before(offset, expected)
+            JumpQuery::Before(offset, expected)
                 if first.unwrap_or(end) >= offset && polled.current_offset > 0 =>
             {
-                if message.map(|it| (it.offset, fingerprint(&it))) != Some((offset, expected)) {
-                    return Ok(Some(format!(
+                if message.map(|message| (message.offset, fingerprint(&message)))
+                    != Some((offset, expected))
+                {
+                    return Continue(Some(format!(
                         "the log skips to offset {found}, and the message that was read at offset \
                          {offset} is gone"
                     )));
                 }
-                self.follow(found, Query::Again);
+                self.continue_with(found, JumpQuery::Again);
             }
-            Query::Again if first == Some(found) => self.skip = Some(Skip::Hole(found)),
-            Query::Again if first.is_none() && end == found && is_all_read => {
-                parts.reader.ignore_end(end);
+            JumpQuery::Again if first == Some(found) => {
+                self.skip = Some(ExplainedJump::Hole(found))
+            }
+            JumpQuery::Again if first.is_none() && end == found && is_all_read => {
+                parts.upstream.reader_mut().ignore_end(end);
             }
             _ => {
                 let why = format!(
@@ -135,40 +159,49 @@ impl GapDetector {
                      hole: it got {} (end {end})",
                     describe_offset(first)
                 );
-                distrust(parts, ctx, why);
+                reject_reply(parts, ctx, why);
             }
         }
-        Ok(None)
+        Continue(None)
     }
 
-    fn follow(&mut self, found: u64, query: Query) {
-        (self.jump, self.query, self.is_querying) = (Some(found), query, false);
+    fn continue_with(&mut self, found: u64, query: JumpQuery) {
+        self.jump = Some(found);
+        self.query = query;
+        self.is_querying = false;
     }
 
     fn handle_earliest(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         found: u64,
-        (earliest, end): (Option<u64>, u64),
+        earliest: Option<u64>,
+        end: u64,
     ) -> Flow {
-        let (cursor, counted) = (parts.reader.cursor(), parts.history.messages());
+        let (cursor, counted) =
+            (parts.upstream.reader().cursor(), parts.upstream.history().message_count());
         let why = match earliest {
-            Some(earliest) if earliest > cursor => return self.expired(parts, ctx, earliest),
+            Some(earliest) if earliest > cursor => {
+                return self.handle_expired(parts, ctx, earliest);
+            }
             None if counted > 0 => {
                 format!("a poll returned no message, but the partition reports {counted}")
             }
             // No message is left, so the log begins where it ends.
-            None if found > cursor && end == found => return self.expired(parts, ctx, found),
-            // Retention has removed only the message that proves the history.
+            None if found > cursor && end == found => {
+                return self.handle_expired(parts, ctx, found);
+            }
+            // Retention has removed only the previous message, which the poll wanted to compare. Go
+            // on without it.
             Some(earliest) if earliest == cursor && found == cursor => {
-                parts.reader.seek(cursor, None);
-                return Ok(());
+                parts.upstream.reader_mut().seek(cursor, None);
+                return Continue(());
             }
             Some(earliest) if earliest < cursor && found > cursor => {
                 self.earliest = earliest;
-                self.follow(found, Query::Oldest(earliest));
-                return Ok(());
+                self.continue_with(found, JumpQuery::Oldest(earliest));
+                return Continue(());
             }
             earliest => format!(
                 "asked for offset {cursor}, got {found}, but a poll of the first message got {} \
@@ -176,28 +209,29 @@ impl GapDetector {
                 describe_offset(earliest)
             ),
         };
-        distrust(parts, ctx, why);
-        Ok(())
+        reject_reply(parts, ctx, why);
+        Continue(())
     }
 
-    fn expired(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
-        let cursor = parts.reader.cursor();
+    /// Applies `on_offset_expired` to a log that begins at `earliest`, above the reader's cursor.
+    fn handle_expired(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
+        let cursor = parts.upstream.reader().cursor();
         if self.seen_at.replace(cursor) != Some(cursor) {
-            ctx.conns.close_slot(parts.up, ctx.out);
-            return Ok(());
+            parts.upstream.close(ctx);
+            return Continue(());
         }
         self.seen_at = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if parts.history.has_retention {
-                parts.ledger.error(format!(
+            if parts.upstream.history().has_retention {
+                parts.checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
                 ));
             }
-            self.skip = Some(Skip::Hole(earliest));
-            return Ok(());
+            self.skip = Some(ExplainedJump::Hole(earliest));
+            return Continue(());
         }
-        let to = match (parts.plan.on_offset_expired, parts.plan.initial_offset) {
+        let to = match (parts.config.plan.on_offset_expired, parts.config.plan.initial_offset) {
             (OnOffsetExpired::Fail, _) => {
                 let last = earliest - 1;
                 let detail =
@@ -205,32 +239,36 @@ impl GapDetector {
                 return fail(reason::OFFSET_EXPIRED, detail);
             }
             (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => earliest,
-            (_, InitialOffset::Latest) => parts.reader.reported_end().max(earliest),
+            (_, InitialOffset::Latest) => parts.upstream.reader().reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
-        self.skip = Some(Skip::Gap(to));
-        Ok(())
+        self.skip = Some(ExplainedJump::Gap(to));
+        Continue(())
     }
 
-    /// Skips once everything before is acked. The new piece of the map is saved before any send.
-    pub fn skip_when_acked(&mut self, parts: &mut Parts, ctx: &Ctx<'_>) -> Flow {
-        let end = parts.writer.next_offset();
-        match self.skip.take_if(|_| parts.writer.is_empty()) {
-            Some(Skip::Gap(to)) => parts.ledger.skip(ctx, to, end),
-            Some(Skip::Hole(to)) => parts.ledger.continue_at(to, end),
-            None => return Ok(()),
+    /// Moves the position over an explained jump, once every message before it has been acked. The
+    /// changed offset map is saved before the next send.
+    pub fn skip_when_acked(&mut self, parts: &mut FeedParts, ctx: &Ctx<'_>) -> Flow {
+        let end = parts.destination.writer().next_offset();
+        match self.skip.take_if(|_| parts.destination.writer().is_empty()) {
+            Some(ExplainedJump::Gap(to)) => parts.checkpoint.skip(ctx, to, end),
+            Some(ExplainedJump::Hole(to)) => parts.checkpoint.continue_at(to, end),
+            None => return Continue(()),
         }
         parts.seek(None);
-        Err(Transition::Save)
+        Break(Transition::SaveBeforeSend)
     }
 }
 
-/// Whether a log that begins at `earliest` has lost all copied messages in a crash. A partition
-/// that keeps nothing has never been stopped in order, so its reservations are all regular.
-fn has_lost_everything(parts: &Parts, earliest: u64) -> bool {
-    let has_read = parts.reader.last_read().is_some() || parts.ledger.entry().last.is_some();
+/// Whether a log that begins at `earliest` has lost all copied messages in a crash. After a crash,
+/// a server continues at the end of the block of offsets that it had reserved. A partition that has
+/// kept nothing was never stopped in order, so those blocks have their regular bounds, and
+/// `earliest` is one of them.
+fn has_lost_everything(parts: &FeedParts, earliest: u64) -> bool {
+    let has_read =
+        parts.upstream.reader().last_read().is_some() || parts.checkpoint.entry().last.is_some();
     has_read
-        && earliest > parts.reader.cursor()
+        && earliest > parts.upstream.reader().cursor()
         && is_first_after_crash(earliest)
-        && !parts.history.has_retention
+        && !parts.upstream.history().has_retention
 }

@@ -8,15 +8,16 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
-pub(super) struct Health {
+pub(super) struct FeedHealth {
     condition: Condition,
     /// Belongs to `condition`, and is cleared whenever that is replaced.
     stop_cause: Option<StopCause>,
     /// Consecutive attempts that did not move the position.
     failures: u32,
     /// When the position last moved, or work began to wait.
-    moved_at: Millis,
-    /// The position that work waits at, and since when. A new attempt does not restart this.
+    progressed_at: Millis,
+    /// While messages wait to be copied: the position, and since when it has not moved. A retry
+    /// does not restart this time.
     pending: Option<(u64, Millis)>,
     /// Since when the feed has waited for its turn on a full link. That time is no stall: among
     /// many partitions a turn may be minutes away. If the link does not move at all, the feeds that
@@ -24,14 +25,14 @@ pub(super) struct Health {
     queued_since: Option<Millis>,
 }
 
-impl Health {
-    pub fn new(now: Now) -> Health {
+impl FeedHealth {
+    pub fn new(now: Now) -> FeedHealth {
         let condition = condition(reason::CONNECTING, String::new(), now);
-        Health {
+        FeedHealth {
             condition,
             stop_cause: None,
             failures: 0,
-            moved_at: now.mono,
+            progressed_at: now.mono,
             pending: None,
             queued_since: None,
         }
@@ -50,7 +51,7 @@ impl Health {
         self.stop_cause
     }
 
-    pub fn is(&self, reason: Reason) -> bool {
+    pub fn has_reason(&self, reason: Reason) -> bool {
         self.condition.reason == reason.code
     }
 
@@ -62,16 +63,16 @@ impl Health {
         self.failures = 0;
     }
 
-    pub fn moved(&mut self, now: Millis) {
-        self.moved_at = now;
+    pub fn record_progress(&mut self, now: Millis) {
+        self.progressed_at = now;
     }
 
-    pub fn since_moved(&self, now: Millis) -> Duration {
-        now.since(self.moved_at)
+    pub fn time_since_progress(&self, now: Millis) -> Duration {
+        now.since(self.progressed_at)
     }
 
     /// Records whether messages wait to be copied, in the buffers or upstream.
-    pub fn track(&mut self, now: Millis, position: u64, has_work: bool) {
+    pub fn track_backlog(&mut self, now: Millis, position: u64, has_work: bool) {
         if !has_work || self.condition.status == Status::Stopped {
             self.pending = None;
         } else if self.pending.is_none_or(|(at, _)| at != position) {
@@ -79,7 +80,8 @@ impl Health {
         }
     }
 
-    /// Stops the time of a stall while the feed waits for its turn on a link.
+    /// Records whether the feed waits for its turn on a full link, and keeps that time from
+    /// counting as a stall.
     pub fn set_queued(&mut self, now: Millis, is_queued: bool) {
         let earlier = std::mem::replace(&mut self.queued_since, is_queued.then_some(now));
         if let (Some(queued_since), Some((_, since))) = (earlier, &mut self.pending) {
@@ -87,8 +89,9 @@ impl Health {
         }
     }
 
-    /// The condition for status. `waits_for` names the memory that the feed lacks, if any.
-    pub fn shown(
+    /// The condition to show: the latest one that was set, or `stalled` if the feed makes no
+    /// progress. `waits_for` names the memory that the feed lacks, if any.
+    pub fn current_condition(
         &self,
         now: Now,
         plan: &MirrorPlan,

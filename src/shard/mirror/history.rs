@@ -1,15 +1,17 @@
-//! Whether upstream still is the log that was copied, and what happens when it is not.
+//! Decides whether the upstream partition is still the log that was copied, and applies
+//! `on_history_changed` when it is not.
 //!
 //! Upstream is read at a configured address, which may be a follower. A follower shows only
-//! committed messages, so different messages always mean another history. A short log or an older
-//! topic may only mean that it lags. In a cluster the feed therefore waits and reports them, and
-//! after `reset_grace` it tells the operator what else they may mean.
+//! committed messages, so a different message always means another history. A short log or an older
+//! topic may only mean that the follower lags. In a cluster the feed therefore waits and reports
+//! what it sees. After `reset_grace` it also tells the operator what else that may mean.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use super::event::Start;
-use super::ledger::Ledger;
-use super::parts::{Flow, Parts, Transition, fail, hold};
+use super::checkpoint::MirrorCheckpoint;
+use super::event::FixedStart;
+use super::parts::{FeedParts, Flow, Transition, fail, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::TopicInfo;
@@ -23,51 +25,51 @@ use crate::time::{Millis, Now, UnixMicros};
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reset {
-    /// Upstream has another history.
-    History,
+pub(super) enum NewCopyCause {
+    /// The upstream topic was replaced, or has lost messages that were copied.
+    HistoryChanged,
     /// The destination topic was lost.
     Refill,
 }
 
-pub(super) struct History {
+pub(super) struct UpstreamHistory {
     plan: Arc<MirrorPlan>,
     topic: TopicName,
     conn: ConnId,
-    pub reset: Option<Reset>,
-    /// Where the copy begins, until the feed has a position.
-    pub start: Option<Start>,
-    /// The message before that start was polled.
+    /// Set if the next resume must start a new copy.
+    pub new_copy: Option<NewCopyCause>,
+    /// The start that the control thread has fixed for this partition. It is cleared once the feed
+    /// has a position.
+    pub fixed_start: Option<FixedStart>,
+    /// Whether the feed has tried to read the message before the start of the copy.
     pub has_tried_anchor: bool,
-    /// The topic's identity was checked on the current connection.
-    pub is_verified: bool,
-    /// See [`super::event::MirrorEvent::UpstreamDeleted`].
+    /// Whether the topic, which a pattern had matched, was deleted upstream. This changes only the
+    /// feed's status.
     pub is_deleted: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
     created_at: u64,
     /// The partition's message count at the latest lookup.
-    messages: u64,
-    /// By the same lookup, retention can have removed messages.
+    message_count: u64,
+    /// Whether retention can have removed messages, according to the latest lookup.
     pub has_retention: bool,
     /// Since when the log is shorter than what was copied.
     short_since: Option<Millis>,
-    /// Since when the topic is older than one that was seen before.
+    /// Since when lookups show a topic that was created earlier than the one seen before.
     older_since: Option<Millis>,
 }
 
-impl History {
-    pub fn new(spec: &FeedSpec, conn: ConnId) -> History {
-        History {
+impl UpstreamHistory {
+    pub fn new(spec: &FeedSpec, conn: ConnId) -> UpstreamHistory {
+        UpstreamHistory {
             plan: spec.plan.clone(),
             topic: spec.plan.topics[spec.topic].upstream.clone(),
             conn,
-            reset: None,
-            start: None,
+            new_copy: None,
+            fixed_start: None,
             has_tried_anchor: false,
-            is_verified: false,
             is_deleted: false,
             created_at: spec.upstream_created_at,
-            messages: 0,
+            message_count: 0,
             has_retention: true,
             short_since: None,
             older_since: None,
@@ -78,16 +80,16 @@ impl History {
         self.created_at
     }
 
-    pub fn messages(&self) -> u64 {
-        self.messages
+    pub fn message_count(&self) -> u64 {
+        self.message_count
     }
 
-    /// The feed's condition for status. A feed does not wait for a topic that was deleted.
-    pub fn shown(&self, own: Condition, lag: u64, now: Now) -> Condition {
+    /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
+    pub fn adjust_condition(&self, own: Condition, lag: u64, now: Now) -> Condition {
         if !self.is_deleted || !matches!(own.status, Status::Starting | Status::Degraded) {
             return own;
         }
-        let detail = deleted(&self.topic);
+        let detail = describe_deleted(&self.topic);
         let (reason, detail) = match lag {
             0 => (reason::UPSTREAM_DELETED, detail),
             _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
@@ -95,52 +97,65 @@ impl History {
         Condition { since: own.since, ..condition(reason, detail, now) }
     }
 
-    /// The log is too short now. Returns since when it has been.
+    /// Records that the log is shorter than what was copied, and returns since when it has been.
     pub fn short_since(&mut self, now: Millis) -> Millis {
         *self.short_since.get_or_insert(now)
     }
 
-    pub fn clear_short(&mut self) {
+    /// Like [`UpstreamHistory::short_since`], but returns whether `reset_grace` has not passed yet.
+    pub fn is_short_within_grace(&mut self, now: Millis) -> bool {
+        now.since(self.short_since(now)) < self.plan.reset_grace
+    }
+
+    pub fn topic(&self) -> &TopicName {
+        &self.topic
+    }
+
+    pub fn forget_short_log(&mut self) {
         self.short_since = None;
     }
 
-    /// Upstream was out of sight, so the grace periods start again.
-    pub fn forget_lag(&mut self) {
-        (self.short_since, self.older_since) = (None, None);
+    /// Restarts the grace periods, because the feed could not see upstream for a while.
+    pub fn restart_grace_periods(&mut self) {
+        self.short_since = None;
+        self.older_since = None;
     }
 
-    /// Whether the node may be one of several. It may as long as its roster is unknown.
+    /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
+    /// list of nodes is known.
     pub fn may_lag(&self, ctx: &Ctx<'_>) -> bool {
         ctx.conns.nodes(self.conn).is_none_or(Nodes::are_several)
     }
 
-    /// Takes the creation time from a lookup. Holds the feed while a lagging node shows an older
-    /// topic. Returns the time if it differs from the ledger's.
-    pub fn check_age(
+    /// Checks the topic's creation time from a lookup, and returns it if it differs from the saved
+    /// one. The feed waits while a node that may lag shows an older topic.
+    pub fn check_identity(
         &mut self,
         ctx: &Ctx<'_>,
-        ledger: &Ledger,
+        checkpoint: &MirrorCheckpoint,
         info: Option<&TopicInfo>,
     ) -> Flow<Option<u64>> {
-        let Some(info) = info else { return Ok(None) };
+        let Some(info) = info else { return Continue(None) };
         let seen = info.created_at;
         self.has_retention = info.may_have_removed_any(ctx.now.wall);
-        if ledger.started().is_some_and(|entry| entry.is_reversed(seen)) {
-            return fail(reason::REVERSED, reversed(&self.topic));
+        if checkpoint.started_entry().is_some_and(|entry| entry.is_reversed(seen)) {
+            return fail(reason::REVERSED, describe_reversed(&self.topic));
         }
-        let saved = ledger.entry().upstream_created_at;
+        let saved = checkpoint.entry().upstream_created_at;
         let known = saved.max(self.created_at);
         if seen >= known || !self.may_lag(ctx) {
-            (self.created_at, self.older_since) = (seen, None);
-            return Ok((seen != saved).then_some(seen));
+            self.created_at = seen;
+            self.older_since = None;
+            return Continue((seen != saved).then_some(seen));
         }
         let since = *self.older_since.get_or_insert(ctx.now.mono);
-        let detail = older_topic("upstream", &self.topic, seen, known);
+        let detail = describe_older_topic("upstream", &self.topic, seen, known);
         let (reason, detail) = self.explain_lag(ctx, since, detail);
-        hold(reason, detail)
+        retry_later(reason, detail)
     }
 
-    /// Takes the message count from a lookup. Holds the feed if the partition does not exist.
+    /// Records the partition's message count from a lookup. The feed waits if the partition does
+    /// not exist.
     pub fn check_partition(&mut self, info: Option<&TopicInfo>, partition: u32) -> Flow {
         let row = info.and_then(|info| info.partition(partition));
         let Some(row) = row else {
@@ -148,13 +163,14 @@ impl History {
             let is_removed = info.is_some_and(|info| info.partitions_count <= partition);
             let reason =
                 if is_removed { reason::PARTITION_REMOVED } else { reason::WAITING_UPSTREAM };
-            return hold(reason, detail);
+            return retry_later(reason, detail);
         };
-        self.messages = row.messages_count;
-        Ok(())
+        self.message_count = row.messages_count;
+        Continue(())
     }
 
-    /// The status for an upstream that has shown too little since `since`.
+    /// The reason and detail to show for an upstream that has shown a short log or an older topic
+    /// since the time `since`.
     pub fn explain_lag(&self, ctx: &Ctx<'_>, since: Millis, detail: String) -> (Reason, String) {
         if !self.may_lag(ctx) {
             return (reason::WAITING_UPSTREAM, detail);
@@ -166,70 +182,80 @@ impl History {
         (reason, format!("{detail}; {node} {why}"))
     }
 
-    /// The topic was replaced. Fails the feed or schedules a new copy, as configured.
-    pub fn changed(&mut self, ledger: &mut Ledger, detail: String) -> Flow {
-        self.apply_policy(ledger, reason::HISTORY_CHANGED, detail, None)
+    /// Applies `on_history_changed` to a topic that was replaced: stops the feed, or makes the next
+    /// resume start a new copy.
+    pub fn handle_replaced(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
+        self.apply_policy(checkpoint, reason::HISTORY_CHANGED, detail, None)
     }
 
-    /// The topic is the same but lacks messages that were copied. The same policy applies.
-    pub fn lost(&mut self, ledger: &mut Ledger, detail: String) -> Flow {
-        let (name, known) = (&self.topic, ledger.entry().upstream_created_at);
+    /// Applies `on_history_changed` to a topic that is the same, but has lost messages that were
+    /// copied.
+    pub fn handle_lost_messages(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        detail: String,
+    ) -> Flow {
+        let (name, known) = (&self.topic, checkpoint.entry().upstream_created_at);
         let detail = format!(
             "{detail}; upstream topic {name} is still the one created at {}: it lost \
              messages that were copied, in a crash or a purge",
             UnixMicros(known)
         );
-        self.apply_loss_policy(ledger, detail)
+        self.apply_loss_policy(checkpoint, detail)
     }
 
     /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
-    pub fn apply_loss_policy(&mut self, ledger: &mut Ledger, detail: String) -> Flow {
-        self.apply_policy(ledger, reason::HISTORY_LOST, detail, Some(StopCause::HistoryLost))
+    pub fn apply_loss_policy(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
+        self.apply_policy(checkpoint, reason::HISTORY_LOST, detail, Some(StopCause::HistoryLost))
     }
 
     fn apply_policy(
         &mut self,
-        ledger: &mut Ledger,
+        checkpoint: &mut MirrorCheckpoint,
         reason: Reason,
         detail: String,
         cause: Option<StopCause>,
     ) -> Flow {
         match self.plan.on_history_changed {
-            OnHistoryChanged::Fail => return Err(Transition::Fail { reason, detail, cause }),
-            OnHistoryChanged::Restart => self.reset = Some(Reset::History),
+            OnHistoryChanged::Fail => return Break(Transition::Fail { reason, detail, cause }),
+            OnHistoryChanged::Restart => self.new_copy = Some(NewCopyCause::HistoryChanged),
         }
-        ledger.explain_epoch(detail);
-        Ok(())
+        checkpoint.record_epoch_cause(detail);
+        Continue(())
     }
 }
 
 /// Checks the upstream topic before a resume.
-pub(super) fn check_upstream(parts: &mut Parts, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
-    let other = parts.history.check_age(ctx, &parts.ledger, info)?;
+pub(super) fn check_upstream(
+    parts: &mut FeedParts,
+    ctx: &Ctx<'_>,
+    info: Option<&TopicInfo>,
+) -> Flow {
+    let other = parts.upstream.history_mut().check_identity(ctx, &parts.checkpoint, info)?;
     if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
         let detail = format!(
             "upstream topic {} was created at {}, the saved position belongs to the one \
              created at {}",
-            parts.topic.upstream,
+            parts.config.topic.upstream,
             UnixMicros(seen),
-            UnixMicros(parts.ledger.entry().upstream_created_at)
+            UnixMicros(parts.checkpoint.entry().upstream_created_at)
         );
-        parts.history.changed(&mut parts.ledger, detail)?;
+        parts.upstream.history_mut().handle_replaced(&mut parts.checkpoint, detail)?;
     }
-    parts.history.check_partition(info, parts.partition)
+    parts.upstream.history_mut().check_partition(info, parts.config.partition)
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].
-pub(crate) fn deleted(upstream: &TopicName) -> String {
+pub(crate) fn describe_deleted(upstream: &TopicName) -> String {
     format!("upstream topic {upstream} was deleted")
 }
 
 /// The detail of [`reason::REVERSED`].
-pub(crate) fn reversed(upstream: &TopicName) -> String {
+pub(crate) fn describe_reversed(upstream: &TopicName) -> String {
     format!("upstream topic {upstream} is the one that the saved positions were copied to")
 }
 
-pub(super) fn older_topic(side: &str, topic: &TopicName, seen: u64, known: u64) -> String {
+pub(super) fn describe_older_topic(side: &str, topic: &TopicName, seen: u64, known: u64) -> String {
     format!(
         "{side} topic {topic} is shown as created at {}, the one created at {} was \
          seen before",

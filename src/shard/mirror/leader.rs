@@ -5,9 +5,10 @@
 //! it, quarantines it and returns to the configured addresses.
 
 use std::iter::once;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use super::ledger::Ledger;
+use super::checkpoint::MirrorCheckpoint;
 use super::parts::{Flow, Transition};
 use crate::batch::TopicName;
 use crate::iggy_wire::TopicInfo;
@@ -20,29 +21,29 @@ use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
-pub(super) struct Leader {
+pub(super) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
     dialer: Dialer,
     conn: ConnId,
     rotation: Rotation,
     /// Redirects that were followed since the latest resume finished.
-    hops: u32,
-    /// The feed holds slots to other nodes for a quorum read.
+    redirects: u32,
+    /// Whether the feed holds connections to other nodes, for a quorum read or a dead letter.
     is_visiting: bool,
-    /// The next resume begins at a configured address.
+    /// Whether the next resume must begin at a configured address.
     must_return: bool,
     /// The topic's creation time as a configured address last showed it.
     trusted_created_at: Option<u64>,
 }
 
-impl Leader {
-    pub fn new(dialer: Dialer, ctx: &mut Ctx<'_>) -> Leader {
-        Leader {
+impl DestinationLeader {
+    pub fn new(dialer: Dialer, ctx: &mut Ctx<'_>) -> DestinationLeader {
+        DestinationLeader {
             quarantine: NodeQuarantine::default(),
             conn: dialer.assign(ctx, None),
             dialer,
             rotation: Rotation::default(),
-            hops: 0,
+            redirects: 0,
             is_visiting: false,
             must_return: false,
             trusted_created_at: None,
@@ -65,17 +66,18 @@ impl Leader {
     pub fn check_node(
         &mut self,
         ctx: &Ctx<'_>,
-        ledger: &mut Ledger,
+        checkpoint: &mut MirrorCheckpoint,
         name: &TopicName,
         info: Option<&TopicInfo>,
     ) -> Flow {
         let Some(node) = ctx.conns.slot(self.conn).guest() else {
             let created_at = info.map(|info| info.created_at);
             if std::mem::replace(&mut self.trusted_created_at, created_at) != created_at {
-                // The quarantined nodes were compared with a topic that is gone.
+                // The topic has changed, so the comparisons that put nodes into quarantine no
+                // longer apply.
                 self.quarantine = NodeQuarantine::default();
             }
-            return Ok(());
+            return Continue(());
         };
         let why = match self.trusted_created_at {
             Some(created_at) => quorum::stranger(info, name, created_at),
@@ -83,17 +85,17 @@ impl Leader {
         };
         let Some(why) = why else {
             self.quarantine.remove(node);
-            return Ok(());
+            return Continue(());
         };
-        ledger.error(format!("{node} {why}"));
+        checkpoint.record_error(format!("{node} {why}"));
         self.quarantine.insert(node, why, ctx.now.mono);
-        Err(self.restart_at_configured())
+        Break(self.restart_at_configured())
     }
 
     /// Makes the next resume begin at a configured address.
     pub fn restart_at_configured(&mut self) -> Transition {
         self.must_return = true;
-        Transition::Restart
+        Transition::ResumeAgain
     }
 
     pub fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
@@ -103,7 +105,7 @@ impl Leader {
     }
 
     pub fn end_resume(&mut self) {
-        self.hops = 0;
+        self.redirects = 0;
     }
 
     pub fn use_configured(&mut self, ctx: &mut Ctx<'_>) {
@@ -117,8 +119,8 @@ impl Leader {
         self.conn = self.dialer.assign(ctx, node);
     }
 
-    /// Claims the connection for a busy feed. If another one has it, the feed moves to an unclaimed
-    /// connection to the same server, where it has to resume.
+    /// Claims the current connection for this busy feed. If another feed has claimed it, this one
+    /// moves to an unclaimed connection to the same server, and has to resume there.
     pub fn claim_conn(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         let (feed, conns) = (self.dialer.feed, &*ctx.conns);
         let own = conns.slot(self.conn);
@@ -128,47 +130,50 @@ impl Leader {
             is_same && conns.is_up(*conn) && !slot.feeds.is_empty()
         });
         let claimed = ctx.send_claims.claim(ctx.now.mono, feed, once(self.conn).chain(others));
-        let Some(conn) = claimed.filter(|conn| *conn != self.conn) else { return Ok(()) };
+        let Some(conn) = claimed.filter(|conn| *conn != self.conn) else { return Continue(()) };
         ctx.conns.use_slot(feed, conn);
         ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.out);
         ctx.wake(Some(ctx.now.mono));
-        Err(Transition::Restart)
+        Break(Transition::ResumeAgain)
     }
 
-    /// Follows a redirect, unless the nodes keep pointing at each other.
-    pub fn hop(&mut self, ctx: &Ctx<'_>, address: Arc<str>, why: &str) -> Transition {
-        if self.hops < MOST_HOPS {
-            self.hops += 1;
-            return Transition::Move(address);
+    /// Follows a redirect to the node at `address`. If the nodes keep redirecting to each other,
+    /// the feed waits instead, and `why` goes into its status.
+    pub fn follow_redirect(&mut self, ctx: &Ctx<'_>, address: Arc<str>, why: &str) -> Transition {
+        if self.redirects < MOST_HOPS {
+            self.redirects += 1;
+            return Transition::MoveToNode(address);
         }
-        self.hops = 0;
+        self.redirects = 0;
         let here = ctx.conns.slot(self.conn).address();
         let detail = format!(
             "{here} was reached after {MOST_HOPS} redirects between nodes, and yet another node, \
              {address}, {why}"
         );
-        Transition::Hold(reason::NOT_ACCEPTED, detail)
+        Transition::RetryLater(reason::NOT_ACCEPTED, detail)
     }
 
     pub fn is_refusing(&self) -> bool {
         self.rotation.is_refused()
     }
 
-    /// A send was acked, or nothing is left to send.
+    /// Forgets earlier refusals, because a send was acked or nothing is left to send.
     pub fn handle_accepted(&mut self) {
         self.rotation = Rotation::default();
     }
 
-    /// The node has refused a send. Returns what to do once it has refused for too long.
+    /// Records that the node has refused a send. Once it has refused for too long, returns the move
+    /// to the next node.
     pub fn handle_refusal(&mut self, ctx: &Ctx<'_>) -> Option<Transition> {
         self.rotation.handle_refusal(ctx.now.mono).then(|| {
             let can_reach = |node: &_| self.dialer.can_reach(ctx, &self.quarantine, node);
             let next = self.rotation.next_node(ctx, self.conn, can_reach);
-            next.inspect(|_| self.hops = 0).map_or(Transition::Recheck, Transition::Move)
+            next.inspect(|_| self.redirects = 0).map_or(Transition::Recheck, Transition::MoveToNode)
         })
     }
 
-    /// A slot to another node for a quorum read.
+    /// Returns a temporary connection to another node. It lasts until
+    /// [`DestinationLeader::end_visits`].
     pub fn visit(&mut self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
         self.is_visiting = true;
         self.dialer.visit(ctx, node)

@@ -10,10 +10,11 @@
 //! messages, so the highest end among a majority of all nodes is the true end. A feed sends only
 //! to a node that shows this end, because it would mistake a lower one for a lost tail.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::buffers::{VOTE_REPLY, VOTES_AT_ONCE};
-use super::parts::{Flow, Parts, Transition, hold};
+use super::parts::{FeedParts, Flow, Transition, retry_later};
 use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
@@ -23,86 +24,98 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
-/// How many silent nodes a status detail names.
-const NAMED: usize = 3;
+/// The most nodes without an answer that a status detail names.
+const MOST_NAMED_NODES: usize = 3;
 
-/// How far the search has come.
+/// The state of the search for the node to send to.
 #[derive(Debug)]
-pub(super) enum Search {
+pub(super) enum LeaderSearch {
     AwaitingRoster,
     AwaitingPrimary,
     AwaitingVotes(QuorumRead),
-    /// Read the end at the current node. It must reach the highest end that another node showed.
+    /// The end is to be read at the current node. It must be at least the highest end that another
+    /// node has shown, which is given here.
     Here(Option<Shown>),
     /// A majority confirms that the topic is gone, as this detail says.
     Absent(String),
 }
 
-pub(super) fn begin(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<Search> {
+pub(super) fn begin(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
     parts.request_roster(ctx, Purpose::Roster);
-    let Some(nodes) = ctx.conns.nodes(parts.down()) else { return Ok(Search::AwaitingRoster) };
+    let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
+        return Continue(LeaderSearch::AwaitingRoster);
+    };
     // The current node has shown the right topic by now, so its roster can be trusted.
-    parts.leader.quarantine.keep_named(nodes);
+    parts.destination.leader_mut().quarantine.keep_named(nodes);
     if !nodes.are_several() {
-        return Ok(Search::Here(None));
+        return Continue(LeaderSearch::Here(None));
     }
     if parts.settles_at(ctx).is_some() {
-        // The wait for a lost send assumed a single server. A cluster takes longer.
-        return Err(Transition::Restart);
+        // The wait after a lost send assumed a single server. A cluster needs longer, so wait
+        // again.
+        return Break(Transition::ResumeAgain);
     }
-    if !ctx.conns.names_primaries(parts.down()) {
+    if !ctx.conns.names_primaries(parts.destination.conn()) {
         return read_ends(parts, ctx);
     }
-    let (name, partition) = (parts.topic.downstream.clone(), parts.partition);
+    let (name, partition) = (parts.config.topic.downstream.clone(), parts.config.partition);
     let request = Request::Primary { stream: name.stream, topic: name.topic, partition };
     parts.request(ctx, request, Purpose::Primary, TOPIC_REPLY);
-    Ok(Search::AwaitingPrimary)
+    Continue(LeaderSearch::AwaitingPrimary)
 }
 
-/// The current node has named the partition's primary.
-pub(super) fn handle_primary(parts: &mut Parts, ctx: &mut Ctx<'_>, node: &Node) -> Flow<Search> {
-    let slot = ctx.conns.slot(parts.down());
-    let known = ctx.conns.nodes(parts.down());
+/// Handles the reply that names the partition's primary, and moves there if that node can be
+/// reached.
+pub(super) fn handle_primary(
+    parts: &mut FeedParts,
+    ctx: &mut Ctx<'_>,
+    node: &Node,
+) -> Flow<LeaderSearch> {
+    let slot = ctx.conns.slot(parts.destination.conn());
+    let known = ctx.conns.nodes(parts.destination.conn());
     match slot.place().and_then(|place| known.unwrap_or(&Nodes::default()).locate(node, place)) {
-        Some(address) if slot.is_at(&address) => Ok(Search::Here(None)),
-        Some(address) if parts.leader.can_reach(ctx, &address) => {
-            Err(parts.leader.hop(ctx, address, "leads the partition"))
-        }
+        Some(address) if slot.is_at(&address) => Continue(LeaderSearch::Here(None)),
+        Some(address) if parts.destination.leader().can_reach(ctx, &address) => Break(
+            parts.destination.leader_mut().follow_redirect(ctx, address, "leads the partition"),
+        ),
         _ => read_ends(parts, ctx),
     }
 }
 
 /// Asks the other nodes where the partition ends.
-pub(super) fn read_ends(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<Search> {
-    let created_at = parts.leader.trusted_created_at();
-    let created_at = created_at.ok_or_else(|| parts.leader.restart_at_configured())?;
+pub(super) fn read_ends(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
+    let Some(created_at) = parts.destination.leader().trusted_created_at() else {
+        return Break(parts.destination.leader_mut().restart_at_configured());
+    };
     QuorumRead { created_at, ..QuorumRead::default() }.ask_voters(parts, ctx)
 }
 
 /// Asks the other nodes whether the topic created at `created_at` is gone, as `detail` says.
 pub(super) fn confirm_absence(
-    parts: &mut Parts,
+    parts: &mut FeedParts,
     ctx: &mut Ctx<'_>,
     created_at: u64,
     detail: String,
-) -> Flow<Search> {
+) -> Flow<LeaderSearch> {
     QuorumRead { created_at, absent: Some(detail), ..QuorumRead::default() }.ask_voters(parts, ctx)
 }
 
-/// A query to all other nodes. If one set of voters yields no majority, the next set is asked.
+/// Asks all other nodes, the *voters*, about the partition. They are tried at their configured
+/// addresses and, if that gives no majority, at their advertised ones.
 #[derive(Debug, Default)]
 pub(super) struct QuorumRead {
     /// The creation time of the expected topic.
     created_at: u64,
-    /// Set if the question is whether the topic is gone, and not where the partition ends.
+    /// The detail of the missing topic, if the nodes are asked whether it is gone and not where the
+    /// partition ends.
     absent: Option<String>,
-    /// An index into [`Nodes::voters`].
-    set: usize,
+    /// Which set of addresses is being asked, as an index into [`Nodes::voters`].
+    address_set: usize,
     is_advertised: bool,
-    /// The current node belongs to this set.
+    /// Whether the feed's current node is in that set, and so counts towards the majority.
     counts_current: bool,
     votes: Vec<Vote>,
-    /// The best turnout of the earlier sets.
+    /// The most nodes that answered in any earlier set, for the status detail.
     most_heard: Heard,
 }
 
@@ -116,7 +129,8 @@ struct Vote {
 }
 
 impl Vote {
-    /// Where the voter is. Its peer address is the dialled one unless more is known.
+    /// The voter's address, and the peer address that it resolved to. Until the connection is up,
+    /// both are the same.
     fn place(&self, ctx: &Ctx<'_>) -> Place {
         let peer = ctx.conns.slot(self.conn).place().map_or(&self.address, |place| &place.peer);
         Place { address: self.address.clone(), peer: peer.clone() }
@@ -124,31 +138,37 @@ impl Vote {
 }
 
 impl QuorumRead {
-    fn ask_voters(mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<Search> {
-        let nodes = ctx.conns.nodes(parts.down());
-        let nodes = nodes.ok_or_else(|| parts.leader.restart_at_configured())?;
-        let Some(voters) = nodes.voters().into_iter().nth(self.set) else {
-            return self.undecided(nodes, Heard { nodes: 1, answers: 1 });
+    fn ask_voters(mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
+        let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
+            return Break(parts.destination.leader_mut().restart_at_configured());
         };
-        (self.is_advertised, self.counts_current) = (voters.is_advertised, false);
+        let Some(voters) = nodes.voters().into_iter().nth(self.address_set) else {
+            return self.wait_for_majority(nodes, Heard { nodes: 1, answers: 1 });
+        };
+        self.is_advertised = voters.is_advertised;
+        self.counts_current = false;
         self.votes.clear();
         for address in voters.addresses {
-            if ctx.conns.slot(parts.down()).is_at(&address) {
+            if ctx.conns.slot(parts.destination.conn()).is_at(&address) {
                 self.counts_current = true;
                 continue;
             }
-            let conn = parts.leader.visit(ctx, &address);
-            let query =
-                EndOffsetQuery::new(&parts.topic.downstream, parts.partition, self.created_at);
+            let conn = parts.destination.leader_mut().visit(ctx, &address);
+            let query = EndOffsetQuery::new(
+                &parts.config.topic.downstream,
+                parts.config.partition,
+                self.created_at,
+            );
             self.votes.push(Vote { address, conn, query, is_in_flight: false, answer: None });
         }
         self.advance(parts, ctx)
     }
 
     /// Queries the voters that are connected, and decides once all have answered or cannot.
-    pub fn advance(mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<Search> {
+    pub fn advance(mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
         let mut free = VOTES_AT_ONCE - self.votes.iter().filter(|vote| vote.is_in_flight).count();
-        for vote in self.votes.iter_mut().filter(|it| it.answer.is_none() && !it.is_in_flight) {
+        for vote in self.votes.iter_mut().filter(|vote| vote.answer.is_none() && !vote.is_in_flight)
+        {
             match ctx.conns.reach(vote.conn, ctx.now.mono) {
                 Reach::Up if free > 0 => {
                     vote.is_in_flight = true;
@@ -161,7 +181,7 @@ impl QuorumRead {
             }
         }
         if self.votes.iter().any(|vote| vote.answer.is_none()) {
-            return Ok(Search::AwaitingVotes(self));
+            return Continue(LeaderSearch::AwaitingVotes(self));
         }
         self.decide(parts, ctx)
     }
@@ -169,36 +189,43 @@ impl QuorumRead {
     /// Records a voter's reply. [`QuorumRead::advance`] follows.
     pub fn handle_reply(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &Ctx<'_>,
         conn: ConnId,
         reply: &Result<Reply, Failure>,
     ) {
-        let is_it = |vote: &&mut Vote| vote.conn == conn && vote.is_in_flight;
-        let Some(vote) = self.votes.iter_mut().find(is_it) else { return };
+        let is_sender = |vote: &&mut Vote| vote.conn == conn && vote.is_in_flight;
+        let Some(vote) = self.votes.iter_mut().find(is_sender) else { return };
         vote.is_in_flight = false;
         let Some(answer) = vote.query.answered(reply) else { return };
         match &answer {
             _ if self.absent.is_some() => {}
             Err(Silence::Stranger(why)) if self.is_advertised => {
-                parts.ledger.error(format!("{} {why}", vote.address));
-                parts.leader.quarantine.insert(&vote.address, why.clone(), ctx.now.mono);
+                parts.checkpoint.record_error(format!("{} {why}", vote.address));
+                parts.destination.leader_mut().quarantine.insert(
+                    &vote.address,
+                    why.clone(),
+                    ctx.now.mono,
+                );
             }
-            _ => parts.leader.quarantine.remove(&vote.address),
+            _ => parts.destination.leader_mut().quarantine.remove(&vote.address),
         }
         vote.answer = Some(answer.map(|end| Shown { place: vote.place(ctx), end }));
     }
 
-    /// An end takes a majority. So does an absence, which one node with the topic disproves.
-    fn decide(mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow<Search> {
-        let nodes = ctx.conns.nodes(parts.down()).ok_or(Transition::Restart)?;
+    /// Counts the votes. Both an end offset and a missing topic need a majority, and a single node
+    /// that has the topic disproves that it is missing.
+    fn decide(mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
+        let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
+            return Break(Transition::ResumeAgain);
+        };
         let mut counted = Vec::new();
         for vote in &self.votes {
             match (&vote.answer, &self.absent) {
                 (Some(Ok(shown)), None) => counted.push(shown.clone()),
                 (Some(Ok(_)), Some(detail)) => {
                     let detail = format!("{detail}; {} shows it, so this node lags", vote.address);
-                    return hold(reason::DESTINATION_NOT_READY, detail);
+                    return retry_later(reason::DESTINATION_NOT_READY, detail);
                 }
                 (Some(Err(Silence::Stranger(_))), Some(_)) => {
                     counted.push(Shown { place: vote.place(ctx), end: 0 });
@@ -206,29 +233,32 @@ impl QuorumRead {
                 _ => {}
             }
         }
-        let current = ctx.conns.slot(parts.down()).place().filter(|_| self.counts_current);
+        let current =
+            ctx.conns.slot(parts.destination.conn()).place().filter(|_| self.counts_current);
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
-            let here = || Search::Here(quorum::highest(&counted).cloned());
-            return Ok(self.absent.map_or_else(here, Search::Absent));
+            let here = || LeaderSearch::Here(quorum::highest(&counted).cloned());
+            return Continue(self.absent.map_or_else(here, LeaderSearch::Absent));
         }
         self.most_heard = self.most_heard.max(heard);
-        self.set += 1;
-        if self.set < nodes.voters().len() {
+        self.address_set += 1;
+        if self.address_set < nodes.voters().len() {
             // The advertised addresses may be reachable where the configured ones are not.
             return self.ask_voters(parts, ctx);
         }
-        self.undecided(nodes, self.most_heard)
+        self.wait_for_majority(nodes, self.most_heard)
     }
 
-    fn undecided(&self, nodes: &Nodes, heard: Heard) -> Flow<Search> {
+    fn wait_for_majority(&self, nodes: &Nodes, heard: Heard) -> Flow<LeaderSearch> {
         let silent = self.votes.iter().filter_map(|vote| match &vote.answer {
             Some(Err(why)) => Some(format!("; {}: {why}", vote.address)),
             _ => None,
         });
-        let too_few = nodes.too_few(heard, &silent.take(NAMED).collect::<String>());
-        let absent =
-            self.absent.as_ref().map(|it| format!("{it}, according to the nodes that answered; "));
-        hold(reason::DESTINATION_NOT_READY, absent.unwrap_or_default() + &too_few)
+        let too_few = nodes.too_few(heard, &silent.take(MOST_NAMED_NODES).collect::<String>());
+        let absent = self
+            .absent
+            .as_ref()
+            .map(|detail| format!("{detail}, according to the nodes that answered; "));
+        retry_later(reason::DESTINATION_NOT_READY, absent.unwrap_or_default() + &too_few)
     }
 }

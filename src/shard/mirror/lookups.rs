@@ -1,8 +1,9 @@
 //! Topic lookups that the feeds of a source share, because each reply lists all partitions.
 //!
-//! Feeds queue for the shard's reserve before they look a topic up. A feed whose turn has come
-//! takes the latest answer of its own connection, if that was requested after the feed joined the
-//! queue. A feed leaves the queue when it loses a connection, so the answer is from the same node.
+//! A feed queues for memory from the shard's reserve before it looks up a topic. When its turn
+//! comes, it uses the latest answer on its connection instead, if that was requested after the feed
+//! joined the queue. The answer is from the same node, because a feed leaves the queue when it
+//! loses a connection.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,44 +15,48 @@ use crate::iggy_wire::TopicInfo;
 use crate::shard::event::ConnId;
 use crate::time::Millis;
 
-/// The age up to which an answer is shared. The topic may be replaced while a feed is queued.
+/// An answer is shared only up to this age, because the topic may be replaced while a feed is
+/// queued.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The answer to a topic lookup.
 #[derive(Debug)]
-pub(super) struct Lookup {
+pub(super) struct SharedLookup {
     topic: TopicName,
     requested_at: Millis,
     pub info: Option<TopicInfo>,
-    /// [`TopicInfo::is_unwritten`], which reads every partition.
+    /// The result of [`TopicInfo::is_unwritten`]. It is computed once, because it reads every
+    /// partition.
     pub is_unwritten: bool,
 }
 
-impl Lookup {
-    pub fn new(topic: TopicName, requested_at: Millis, info: Option<TopicInfo>) -> Lookup {
+impl SharedLookup {
+    pub fn new(topic: TopicName, requested_at: Millis, info: Option<TopicInfo>) -> SharedLookup {
         let is_unwritten = info.as_ref().is_some_and(TopicInfo::is_unwritten);
-        Lookup { topic, requested_at, info, is_unwritten }
+        SharedLookup { topic, requested_at, info, is_unwritten }
     }
 }
 
-/// The latest answer of each connection, while feeds are queued.
+/// The latest answer on each connection. Answers are kept only while feeds are queued.
 #[derive(Debug, Default)]
-pub(crate) struct Lookups(BTreeMap<ConnId, Arc<Lookup>>);
+pub(crate) struct Lookups(BTreeMap<ConnId, Arc<SharedLookup>>);
 
 impl Lookups {
-    pub(super) fn insert(&mut self, conn: ConnId, lookup: Arc<Lookup>) {
+    pub(super) fn insert(&mut self, conn: ConnId, lookup: Arc<SharedLookup>) {
         self.0.insert(conn, lookup);
     }
 
-    /// The answer for a feed that has been queued during `queued`.
+    /// Returns the answer on `conn` if it is recent enough for a feed that has waited during
+    /// `queued`.
     pub(super) fn get(
         &self,
         conn: ConnId,
         topic: &TopicName,
         queued: Range<Millis>,
-    ) -> Option<Arc<Lookup>> {
-        let lookup = self.0.get(&conn).filter(|it| it.topic == *topic)?;
-        // Within one millisecond the request may have come first.
+    ) -> Option<Arc<SharedLookup>> {
+        let lookup = self.0.get(&conn).filter(|lookup| lookup.topic == *topic)?;
+        // The comparison is strict, because within one millisecond the request may have been sent
+        // before the feed was queued.
         let is_fresh =
             lookup.requested_at > queued.start && queued.end.since(lookup.requested_at) <= MAX_AGE;
         is_fresh.then(|| lookup.clone())
@@ -70,7 +75,7 @@ mod tests {
     fn an_answer_serves_only_earlier_askers_of_its_topic_and_connection_for_a_second() {
         let (topic, other) = (TopicName::new("s", "t"), TopicName::new("s", "u"));
         let mut lookups = Lookups::default();
-        lookups.insert(ConnId(0), Arc::new(Lookup::new(topic.clone(), Millis(10), None)));
+        lookups.insert(ConnId(0), Arc::new(SharedLookup::new(topic.clone(), Millis(10), None)));
         let serves = |conn, topic, asked, now| {
             lookups.get(ConnId(conn), topic, Millis(asked)..Millis(now)).is_some()
         };

@@ -1,22 +1,25 @@
-//! The mirror: one feed for each upstream partition, which relays records without decoding them.
+//! The mirror copies each upstream partition with one *feed*, which relays records without decoding
+//! them.
 //!
-//! Start with [`feed`], the coordinator. A feed alternates between two phases:
+//! Start with [`feed`], which holds the stage of a feed. A feed alternates between two phases:
 //!
-//! * [`resume`] finds out where it is safe to send, with [`leader_discovery`], [`tail`], [`locate`]
-//!   and [`compare`] as its steps. Feeds that resume together share their [`lookups`].
-//! * The copy phase reads in [`poll`] (with [`gap`]) and writes in [`send`]. [`throttle`] paces the
-//!   polls, and [`bad_record`] leaves out a message that cannot be copied. On a long path,
-//!   [`read_ahead`] reads a backlog over the connections of a [`read_pool`], and
-//!   [`send_claims`] spreads the busy feeds over the connections to the destination.
+//! * [`resume`] reads the destination's log to find the position from which it is safe to send. Its
+//!   steps are [`leader_discovery`], [`tail`], and then [`locate`] or [`compare`].
+//! * The copy phase reads upstream in [`poll`] and writes to the destination in [`send`]. [`gap`]
+//!   explains missing offsets, [`bad_record`] skips a message that cannot be copied, and
+//!   [`throttle`] limits the rate. For a distant cluster, [`read_ahead`] and [`send_claims`] spread
+//!   the work over several connections.
 //!
-//! Both phases work on the parts in [`parts`]. [`watch`] serves all idle feeds of a shard, with a
-//! [`topic_watch`] for each topic, or with [`waits`] where the server can announce new messages.
+//! Both phases work on the same [`parts`], mainly the [`upstream`] side, the [`destination`] side
+//! and the [`checkpoint`]. Idle feeds rarely poll: [`watch`] wakes them when their topic changes.
 
 mod bad_record;
 pub(crate) mod bottleneck;
 mod buffers;
+pub(crate) mod checkpoint;
 mod compare;
 mod dead_letter;
+mod destination;
 pub(crate) mod event;
 pub(crate) mod feed;
 mod findings;
@@ -25,10 +28,8 @@ mod health;
 pub(crate) mod history;
 mod leader;
 mod leader_discovery;
-pub(crate) mod ledger;
 mod locate;
 pub(crate) mod lookups;
-mod oversize;
 mod parts;
 mod poison;
 mod poll;
@@ -43,5 +44,6 @@ pub(crate) mod stop;
 mod tail;
 pub(crate) mod throttle;
 mod topic_watch;
+mod upstream;
 mod waits;
 pub(crate) mod watch;

@@ -1,34 +1,29 @@
-//! The parts of a mirror feed that both phases use, and the way a step leaves its stage.
+//! The components that the two phases of a mirror feed share, and the [`Transition`]s by which a
+//! step asks the feed to change its stage.
 
-use std::ops::Range;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::bad_record::BadRecords;
-use super::buffers::{Buffers, ROSTER_REPLY};
-use super::health::Health;
-use super::history::History;
-use super::leader::Leader;
-use super::ledger::Ledger;
-use super::lookups::Lookup;
-use super::oversize::Oversize;
-use super::poison::PoisonDetector;
+use super::buffers::{FeedBuffers, ROSTER_REPLY};
+use super::checkpoint::MirrorCheckpoint;
+use super::destination::Destination;
+use super::health::FeedHealth;
+use super::lookups::SharedLookup;
 use super::rtt::RttEstimator;
-use super::throttle::Throttle;
+use super::upstream::Upstream;
 use crate::batch::{FeedId, Fingerprint, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
-use crate::fanout::dispatch::Writer;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
-use crate::ingest::iggy::Reader;
 use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output, Ticket};
-use crate::shard::pipeline::conns::{ConnOptions, Side, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{Side, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::{Purpose, Waiter};
@@ -36,193 +31,216 @@ use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
-/// The pause of [`Transition::Recheck`].
+/// How long a feed waits after [`Transition::Recheck`] before it resumes.
 pub(super) const RECHECK_AFTER: Duration = Duration::from_millis(250);
 
-/// A change of stage. A step returns it as its error, and only the feed carries it out.
+/// A change of the feed's stage. A step returns it in a [`Flow`], and only the feed carries it out.
 #[derive(Debug)]
 pub(super) enum Transition {
-    /// Resume has finished. The destination ends at this offset.
+    /// Start copying, because resume has finished. The destination ends at this offset.
     Resumed(u64),
-    /// Save the entry before the next send.
-    Save,
-    /// Resume again at once.
-    Restart,
+    /// Stop sending until the checkpoint has been saved.
+    SaveBeforeSend,
+    /// Abandon what is in flight, and resume again at once.
+    ResumeAgain,
     /// Resume again at this node of the destination.
-    Move(Arc<str>),
-    /// An ack had too low an offset. Resume again, and fail unless the topic was replaced.
-    Diverged(String),
-    /// An ack had too high an offset. The same, but a hole before the batch explains it too.
-    Skipped(String),
-    /// An ack had offset 0. Resume again, and apply `on_destination_lost` to what is found.
-    Emptied(String),
-    /// Resume again after a short pause, because what was seen may pass by itself.
+    MoveToNode(Arc<str>),
+    /// The destination acked a batch at a lower offset than expected. Resume again, and stop with
+    /// this detail unless the destination topic turns out to have been replaced.
+    DestinationBehind(String),
+    /// The destination is at a higher offset than expected. Resume again, and stop with this detail
+    /// unless a replaced topic or a hole in the destination's log explains it.
+    DestinationAhead(String),
+    /// The destination has lost all its messages. Resume again, and apply `on_destination_lost` if
+    /// resume confirms the loss.
+    DestinationEmptied(String),
+    /// Resume again after a short pause, because the problem may be temporary.
     Recheck,
-    /// Count an error and resume again after a back-off.
-    Hold(Reason, String),
-    /// The same, and close this connection, whose session has expired.
+    /// Show this status, and then do as for [`Transition::Recheck`].
+    ReportAndRecheck(Reason, String),
+    /// Count an error, show this status, and resume again after a growing delay.
+    RetryLater(Reason, String),
+    /// Like [`Transition::RetryLater`], but also close this connection, because its session has
+    /// expired.
     Relogin(ConnId, Reason, String),
-    /// The destination accepts nothing. Resume again after the poison detector's back-off.
-    Yield,
+    /// The destination accepts no sends. Release the feed's memory to other feeds, and resume again
+    /// after a growing delay.
+    BackOffForOutage,
     /// Have the control thread create the destination topic again.
-    Recreate,
-    /// Stop until the operator restarts the source. Other feeds go on.
+    RecreateDestination,
+    /// Stop this feed until the operator restarts the source. With a `cause`, the feed then also
+    /// needs proof that the cause is gone.
     Fail { reason: Reason, detail: String, cause: Option<StopCause> },
 }
 
-/// The result of a step. `Ok` stays in the current stage.
-pub(super) type Flow<T = ()> = Result<T, Transition>;
+/// The result of a step: `Continue` stays in the current stage, and `Break` leaves it. The `?`
+/// operator passes a transition up to the feed.
+pub(super) type Flow<T = ()> = ControlFlow<Transition, T>;
 
-pub(super) fn hold<T>(reason: Reason, detail: String) -> Flow<T> {
-    Err(Transition::Hold(reason, detail))
+/// Leaves the stage with [`Transition::RetryLater`].
+pub(super) fn retry_later<T>(reason: Reason, detail: String) -> Flow<T> {
+    Break(Transition::RetryLater(reason, detail))
+}
+
+/// Leaves the stage with [`Transition::ReportAndRecheck`].
+pub(super) fn recheck<T>(reason: Reason, detail: String) -> Flow<T> {
+    Break(Transition::ReportAndRecheck(reason, detail))
 }
 
 /// Stops the feed for a fault that the next resume would find again by itself.
 pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
-    Err(Transition::Fail { reason, detail, cause: None })
+    Break(Transition::Fail { reason, detail, cause: None })
 }
 
 /// Stops the feed, and lets it resume only with proof that `cause` is gone.
 pub(super) fn fail_with_cause<T>(cause: StopCause, reason: Reason, detail: String) -> Flow<T> {
-    Err(Transition::Fail { reason, detail, cause: Some(cause) })
+    Break(Transition::Fail { reason, detail, cause: Some(cause) })
 }
 
-/// The records of a reply during resume. Only the framing is checked: contents are compared.
+/// Splits the reply to a query into its records. Checksums are not verified, because resume
+/// compares the messages themselves.
 pub(super) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
-    record::scan(&polled.records, Verify::FramingOnly)
-        .or_else(|error| hold(reason::RESUMING, format!("a message to compare: {error}")))
+    match record::scan(&polled.records, Verify::FramingOnly) {
+        Ok(records) => Continue(records),
+        Err(error) => retry_later(reason::RESUMING, format!("a message to compare: {error}")),
+    }
 }
 
-/// What the feed mirrors, its parts, and its requests in flight.
-pub(super) struct Parts {
+/// A small poll of the feed's partition that inspects a log. Its messages are not copied.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PartitionQuery {
+    /// Decides which side is polled, and which step gets the reply.
+    pub purpose: Purpose,
+    pub from: PollFrom,
+    pub count: u32,
+}
+
+impl PartitionQuery {
+    /// A query for a single message.
+    pub fn one(purpose: Purpose, from: PollFrom) -> PartitionQuery {
+        PartitionQuery { purpose, from, count: 1 }
+    }
+}
+
+/// What a feed mirrors. It never changes while the feed exists.
+pub(super) struct FeedConfig {
     pub id: FeedId,
     pub plan: Arc<MirrorPlan>,
     pub topic: TopicPlan,
     pub partition: u32,
-    /// The upstream connection. `leader` holds the one to the destination.
-    pub up: ConnId,
-    pub leader: Leader,
-    pub ledger: Ledger,
-    pub history: History,
-    pub reader: Reader,
-    pub writer: Writer,
-    pub buffers: Buffers,
-    pub poison: PoisonDetector,
-    pub oversize: Oversize,
-    pub bad: BadRecords,
-    pub throttle: Throttle,
-    /// See [`Ledger::gap_ahead`].
-    pub gap_ahead: Option<Range<u64>>,
-    pub health: Health,
+}
+
+impl FeedConfig {
+    /// Whether the server chooses the destination partition. The feed then has no end offset to
+    /// read back, so it delivers at least once.
+    pub fn is_balanced(&self) -> bool {
+        self.plan.partitions == Partitions::Balanced
+    }
+}
+
+/// The components of a feed that both phases use. Each one guards its own state. This type adds
+/// the bookkeeping of requests in flight, which involves several of them.
+pub(super) struct FeedParts {
+    pub config: FeedConfig,
+    pub upstream: Upstream,
+    pub destination: Destination,
+    pub checkpoint: MirrorCheckpoint,
+    pub buffers: FeedBuffers,
+    pub bad_records: BadRecords,
+    pub health: FeedHealth,
     pub rtt: RttEstimator,
+    /// The delay before the next attempt after a failure.
     pub backoff: Backoff,
-    /// Replies to requests of an earlier round are ignored.
+    /// Grows each time the feed abandons its requests. Each request carries the number, so that a
+    /// reply to an abandoned request can be ignored.
     round: u32,
-    /// Requests without a reply, of all rounds.
-    outstanding: u32,
+    /// The number of requests that await a reply, including abandoned ones.
+    requests_in_flight: u32,
     latest_ticket: Ticket,
-    /// One of them is a send. The writer forgets an abandoned send, but I2 covers that too.
+    /// Whether one of those requests is a send. Unlike the writer, this still counts an abandoned
+    /// send, because no second send may be in flight beside it either (I2).
     is_sending: bool,
-    /// How many messages the latest [`Parts::poll`] asked for.
-    queried: u32,
-    /// When the latest [`Parts::look_up`] sent its request.
+    /// How many messages the latest [`FeedParts::query`] asked for.
+    latest_query_count: u32,
+    /// When the latest [`FeedParts::look_up`] sent its request.
     looked_up_at: Millis,
-    /// The side whose primary cannot be reached, and the reason that says so.
+    /// The side whose partition primary cannot be reached, with the reason that status shows for
+    /// it.
     no_primary: Option<(Side, Reason)>,
 }
 
-impl Parts {
-    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Parts {
-        let (id, plan) = (spec.id, spec.plan.clone());
+impl FeedParts {
+    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> FeedParts {
+        let plan = spec.plan.clone();
         let topic = plan.topics[spec.topic].clone();
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        let (source, cluster) = (&plan.key, &plan.from);
-        let options = ConnOptions { feed: id, source, side: Side::Upstream, cluster, node: None };
-        let up = ctx.conns.assign(options, ctx.now.mono, backoff.clone());
-        let (source, cluster) = (plan.key.clone(), plan.to.clone());
-        let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
-        Parts {
-            leader: Leader::new(
-                Dialer { feed: id, source, cluster, backoff: backoff.clone() },
-                ctx,
-            ),
-            history: History::new(&spec, up),
-            partition: spec.partition,
-            ledger: Ledger::new(spec, ctx.now.mono),
-            reader: Reader::new(verify),
-            writer: Writer::default(),
-            buffers: Buffers::new(id),
-            poison: PoisonDetector::new(backoff.clone()),
-            oversize: Oversize::default(),
-            bad: BadRecords::default(),
-            throttle: Throttle::default(),
-            gap_ahead: None,
-            health: Health::new(ctx.now),
+        FeedParts {
+            config: FeedConfig { id: spec.id, plan, topic, partition: spec.partition },
+            upstream: Upstream::new(&spec, ctx, &backoff),
+            destination: Destination::new(&spec, ctx, &backoff),
+            buffers: FeedBuffers::new(spec.id),
+            checkpoint: MirrorCheckpoint::new(spec, ctx.now.mono),
+            bad_records: BadRecords::default(),
+            health: FeedHealth::new(ctx.now),
             rtt: RttEstimator::default(),
+            backoff,
             round: 0,
-            outstanding: 0,
+            requests_in_flight: 0,
             latest_ticket: Ticket(0),
             is_sending: false,
-            queried: 0,
+            latest_query_count: 0,
             looked_up_at: Millis(0),
             no_primary: None,
-            id,
-            plan,
-            topic,
-            up,
-            backoff,
         }
-    }
-
-    /// The connection to the destination.
-    pub fn down(&self) -> ConnId {
-        self.leader.conn()
-    }
-
-    /// The server picks the partition, so delivery is at least once and there is no end to read.
-    pub fn is_balanced(&self) -> bool {
-        self.plan.partitions == Partitions::Balanced
     }
 
     /// The connection that requests with this purpose use.
     pub fn conn_for(&self, purpose: Purpose) -> ConnId {
-        if is_upstream(purpose) { self.up } else { self.down() }
+        if is_upstream(purpose) { self.upstream.conn() } else { self.destination.conn() }
     }
 
     fn topic_for(&self, purpose: Purpose) -> &TopicName {
-        if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream }
+        if is_upstream(purpose) {
+            &self.config.topic.upstream
+        } else {
+            &self.config.topic.downstream
+        }
     }
 
-    /// Whether the next resume starts a copy, and does not continue from a position.
+    /// Whether the next resume starts a new copy instead of continuing from a saved position.
     pub fn is_new_copy(&self) -> bool {
-        self.ledger.started().is_none() || self.history.reset.is_some()
+        self.checkpoint.started_entry().is_none() || self.upstream.history().new_copy.is_some()
     }
 
-    /// The status detail for a read on `conn` that the user may not make.
-    pub fn denied_read(&self, conn: ConnId) -> String {
-        let (side, name) = match conn == self.up {
-            true => ("upstream", &self.topic.upstream),
-            false => ("the destination", &self.topic.downstream),
+    /// The status detail for a read on `conn` that the server refused for lack of a permission.
+    pub fn describe_denied_read(&self, conn: ConnId) -> String {
+        let (side, name) = match conn == self.upstream.conn() {
+            true => ("upstream", &self.config.topic.upstream),
+            false => ("the destination", &self.config.topic.downstream),
         };
         format!("reading {side}: {}", Right::ReadTopic.lacking(&name.stream, &name.topic))
     }
 
+    /// Sends a request to the side that `purpose` belongs to. `limit` is the largest reply, in
+    /// bytes.
     pub fn request(&mut self, ctx: &mut Ctx<'_>, request: Request, purpose: Purpose, limit: u64) {
         self.request_at(ctx, self.conn_for(purpose), request, purpose, limit);
     }
 
-    /// The path that requests with this purpose travel over.
+    /// The network path, as pacing knows it, that requests with this purpose travel over.
     pub fn path_for(&self, ctx: &Ctx<'_>, purpose: Purpose) -> PathId {
         ctx.conns.slot(self.conn_for(purpose)).path
     }
 
-    /// Counts the latest request, a poll or a send of about `bytes`, towards its path's budget.
+    /// Counts the request that was just sent, a poll or a send of about `bytes`, among the bytes in
+    /// flight on its path.
     pub fn begin_transfer(&self, ctx: &mut Ctx<'_>, path: PathId, bytes: u64, allowance: u64) {
-        let transfer = PacedTransfer { feed: self.id, bytes, allowance };
+        let transfer = PacedTransfer { feed: self.config.id, bytes, allowance };
         ctx.conns.paths.begin(path, ctx.now, self.latest_ticket, transfer);
     }
 
-    /// Precedes a poll of about `bytes` on `conn`, and measures its delay if that is worth a ping.
+    /// Sends a ping ahead of a poll of about `bytes` on `conn`, if pacing wants to measure the
+    /// delay of the path.
     pub fn prepare_poll(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
         if ctx.conns.paths.wants_ping(ctx.conns.slot(conn).path, bytes) {
             ctx.conns.ping_before_poll(conn, ctx.out);
@@ -233,13 +251,16 @@ impl Parts {
         self.latest_ticket
     }
 
-    /// Notes whether the feed's turn has ended with a wait for room on a path.
+    /// Records whether the feed is waiting only because its path has too many bytes in flight. Such
+    /// a wait does not count as a stall.
     pub fn note_path_wait(&mut self, ctx: &Ctx<'_>) {
-        let is_queued = |purpose| ctx.conns.paths.is_queued(self.path_for(ctx, purpose), self.id);
+        let is_queued =
+            |purpose| ctx.conns.paths.is_queued(self.path_for(ctx, purpose), self.config.id);
         let is_queued = is_queued(Purpose::Poll) || is_queued(Purpose::Send);
-        self.health.set_queued(ctx.now.mono, is_queued && self.outstanding == 0);
+        self.health.set_queued(ctx.now.mono, is_queued && self.requests_in_flight == 0);
     }
 
+    /// Sends a request on a given connection, which may lead to another node than the feed's own.
     pub fn request_at(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -254,7 +275,8 @@ impl Parts {
         self.request_untimed(ctx, conn, request, purpose, limit);
     }
 
-    /// Requests a range. Its time does not count, because it would be taken for the own poll's.
+    /// Sends a read-ahead poll. It is not timed, because its duration would be mistaken for that of
+    /// the feed's own poll.
     pub fn request_range(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, poll: Request, limit: u64) {
         self.request_untimed(ctx, conn, poll, Purpose::Poll, limit);
     }
@@ -267,25 +289,26 @@ impl Parts {
         purpose: Purpose,
         limit: u64,
     ) {
-        self.outstanding += 1;
+        self.requests_in_flight += 1;
         if purpose == Purpose::Send {
             let is_second = std::mem::replace(&mut self.is_sending, true);
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
         }
-        if purpose == Purpose::Poll && self.plan.verify_checksums && limit > PIECE as u64 {
+        if purpose == Purpose::Poll && self.config.plan.verify_checksums && limit > PIECE as u64 {
             ctx.out.push(Output::ScanPolls(conn));
         }
-        let waiter = Waiter { feed: self.id, round: self.round, purpose };
+        let waiter = Waiter { feed: self.config.id, round: self.round, purpose };
         self.latest_ticket = ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
     }
 
-    /// Returns another feed's answer that was requested after `asked_at`, or else sends a lookup.
+    /// Looks up the topic on the side of `purpose`. If another feed has requested the same lookup
+    /// after `asked_at`, returns that answer and sends nothing.
     pub fn look_up(
         &mut self,
         ctx: &mut Ctx<'_>,
         purpose: Purpose,
         asked_at: Millis,
-    ) -> Option<Arc<Lookup>> {
+    ) -> Option<Arc<SharedLookup>> {
         if ctx.budget.reserve.waiting() == 0 {
             ctx.lookups.clear();
         }
@@ -298,36 +321,43 @@ impl Parts {
         shared
     }
 
-    /// Takes the reply to [`Parts::look_up`], and keeps it for the feeds that are queued.
+    /// Wraps the reply to [`FeedParts::look_up`], and keeps it for other feeds that are waiting to
+    /// look up the same topic.
     pub fn share_lookup(
         &self,
         ctx: &mut Ctx<'_>,
         purpose: Purpose,
         info: Option<TopicInfo>,
-    ) -> Arc<Lookup> {
+    ) -> Arc<SharedLookup> {
         let topic = self.topic_for(purpose).clone();
-        let lookup = Arc::new(Lookup::new(topic, self.looked_up_at, info));
+        let lookup = Arc::new(SharedLookup::new(topic, self.looked_up_at, info));
         if ctx.budget.reserve.waiting() > 0 {
             ctx.lookups.insert(self.conn_for(purpose), lookup.clone());
         }
         lookup
     }
 
-    /// Polls the partition on the side that `purpose` belongs to.
-    pub fn poll(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose, from: PollFrom, count: u32) {
-        self.queried = count;
-        self.poll_within(ctx, purpose, from, count, self.buffers.query_limit());
+    /// Sends a query, with the memory that the feed has borrowed for queries as its reply limit.
+    pub fn query(&mut self, ctx: &mut Ctx<'_>, query: PartitionQuery) {
+        let PartitionQuery { purpose, from, count } = query;
+        self.latest_query_count = count;
+        self.poll_with_limit(ctx, purpose, from, count, self.buffers.query_limit());
     }
 
-    /// Whether the reply to [`Parts::poll`] lacks messages that the partition has. A server of 0.10
-    /// cuts a reply at its limit, where one of 0.9 exceeds the limit.
-    pub fn is_cut(&self, polled: &Polled) -> Flow<bool> {
+    /// Whether the reply to [`FeedParts::query`] has fewer messages than were requested and
+    /// available. A 0.10 server truncates a reply at its byte limit, whereas a 0.9 server exceeds
+    /// the limit.
+    pub fn is_truncated(&self, polled: &Polled) -> Flow<bool> {
         let has_more = |last: &Record| last.next_offset() <= polled.current_offset;
-        Ok(polled.count < self.queried && records_of(polled)?.last().is_some_and(has_more))
+        Continue(
+            polled.count < self.latest_query_count
+                && records_of(polled)?.last().is_some_and(has_more),
+        )
     }
 
-    /// The same with a reply limit that the caller has reserved.
-    pub fn poll_within(
+    /// Polls the feed's partition on the side of `purpose`. The caller has reserved `limit` bytes
+    /// for the reply.
+    pub fn poll_with_limit(
         &mut self,
         ctx: &mut Ctx<'_>,
         purpose: Purpose,
@@ -336,11 +366,13 @@ impl Parts {
         limit: u64,
     ) {
         let name = self.topic_for(purpose);
-        let (stream, topic, partition) = (name.stream.clone(), name.topic.clone(), self.partition);
+        let (stream, topic, partition) =
+            (name.stream.clone(), name.topic.clone(), self.config.partition);
         self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
     }
 
-    /// Requests a cluster's nodes. Returns false if some feed of that connection has done so.
+    /// Requests the *roster*, the list of a cluster's nodes. It is needed once per connection, so
+    /// this returns false and sends nothing if another feed has requested it.
     pub fn request_roster(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose) -> bool {
         let is_first = ctx.conns.takes_roster(self.conn_for(purpose));
         if is_first {
@@ -349,24 +381,27 @@ impl Parts {
         is_first
     }
 
-    /// A request has ended. Returns whether it belongs to the current round.
+    /// Counts a request as answered. Returns false if the feed had abandoned it.
     pub fn end_request(&mut self, waiter: Waiter) -> bool {
-        assert!(self.outstanding > 0, "more replies than requests: {:?}", waiter.purpose);
-        self.outstanding -= 1;
+        assert!(self.requests_in_flight > 0, "more replies than requests: {:?}", waiter.purpose);
+        self.requests_in_flight -= 1;
         self.is_sending &= waiter.purpose != Purpose::Send;
         waiter.round == self.round
     }
 
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
-    pub fn next_round(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn abandon_requests(&mut self, ctx: &mut Ctx<'_>) {
         self.round += 1;
         self.buffers.is_abandoned = true;
         self.release_abandoned(ctx);
     }
 
-    /// Releases abandoned memory, unless a reply is due or a closing connection may still write.
+    /// Releases the memory of abandoned requests, unless a reply is still due or the kernel may
+    /// still read a send's buffer on a closing connection (I3).
     pub fn release_abandoned(&mut self, ctx: &mut Ctx<'_>) {
-        if self.buffers.is_abandoned && self.outstanding == 0 && !ctx.conns.is_closing(self.down())
+        if self.buffers.is_abandoned
+            && self.requests_in_flight == 0
+            && !ctx.conns.is_closing(self.destination.conn())
         {
             self.buffers.release(ctx);
         }
@@ -374,35 +409,39 @@ impl Parts {
 
     /// How long the destination may still append a send whose connection was lost.
     pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
-        self.plan.to.settle.among(ctx.conns.nodes(self.down()).is_some_and(Nodes::are_several))
+        self.config
+            .plan
+            .to
+            .settle
+            .among(ctx.conns.nodes(self.destination.conn()).is_some_and(Nodes::are_several))
     }
 
-    /// The end of that time, if it lies in the future.
+    /// The time until which the destination may still append a lost send, or `None` if that time
+    /// has passed.
     pub fn settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
-        let until = self.ledger.unsettled_since()? + self.settle_time(ctx);
+        let until = self.checkpoint.lost_send_at()? + self.settle_time(ctx);
         (ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored)).then_some(until)
     }
 
-    /// Moves the reader to the ledger's position. `last` is the message before it, if known.
+    /// Moves the reader to the checkpoint's position. `last` is the message before it, if known.
     pub fn seek(&mut self, last: Option<Fingerprint>) {
-        self.reader.seek(self.ledger.position(), last);
-        self.gap_ahead = self.ledger.gap_ahead();
-        if self.ledger.is_at_start(self.plan.initial_offset) {
-            self.reader.wait_for_cursor();
-        }
+        self.upstream.seek(&self.checkpoint, self.config.plan.initial_offset, last);
     }
 
-    /// Starts or stops the time after which the feed counts as stalled.
+    /// Tells `health` whether messages are waiting to be copied, because only then can the feed be
+    /// stalled. `is_starved` means that it waits for memory.
     pub fn track_progress(&mut self, now: Millis, is_starved: bool) {
-        let position = self.ledger.position();
+        let position = self.checkpoint.position();
         let has_work = is_starved
-            || !self.writer.is_empty()
-            || (self.reader.reported_end() > position && !self.throttle.is_holding(now));
-        self.health.track(now, position, has_work);
+            || !self.destination.writer().is_empty()
+            || (self.upstream.reader().reported_end() > position
+                && !self.upstream.throttle().is_holding(now));
+        self.health.track_backlog(now, position, has_work);
     }
 
-    /// The primary behind `conn` cannot be reached. Returns the reason to report.
-    pub fn miss_primary(&mut self, conn: ConnId, cause: &ConnFailure) -> Reason {
+    /// Records that the partition's primary on the side of `conn` cannot be reached, and returns
+    /// the reason to show.
+    pub fn handle_primary_unreachable(&mut self, conn: ConnId, cause: &ConnFailure) -> Reason {
         let side = self.side_of(conn);
         let reason = cause.reason(match side {
             Side::Upstream => reason::UPSTREAM_UNREACHABLE,
@@ -412,33 +451,29 @@ impl Parts {
         reason
     }
 
-    /// The primary behind `conn` has answered. Returns whether the status still says otherwise.
-    pub fn reach_primary(&mut self, conn: ConnId) -> bool {
+    /// Records that the partition's primary on the side of `conn` has answered. Returns true if the
+    /// status still calls it unreachable.
+    pub fn handle_primary_reply(&mut self, conn: ConnId) -> bool {
         let reached = self.side_of(conn);
         let ended = self.no_primary.take_if(|(side, _)| *side == reached);
-        ended.is_some_and(|(_, reason)| self.health.is(reason))
+        ended.is_some_and(|(_, reason)| self.health.has_reason(reason))
     }
 
     fn side_of(&self, conn: ConnId) -> Side {
-        if conn == self.up { Side::Upstream } else { Side::Downstream }
+        if conn == self.upstream.conn() { Side::Upstream } else { Side::Downstream }
     }
 
-    /// Sets the status. While the destination takes no sends, or a primary cannot be reached, good
-    /// news does not replace that.
-    pub fn report(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
+    /// Sets the feed's status. While the destination refuses sends or a primary cannot be reached,
+    /// `Running` and `Resuming` are ignored, so that each retry does not hide the fault.
+    pub fn set_status(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
         let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
-        let lacks_primary = self.no_primary.is_some_and(|(_, reason)| self.health.is(reason));
-        let is_masked = (is_good && (self.leader.is_refusing() || lacks_primary))
-            || ((is_good || reason == reason::SETTLING) && self.poison.is_outage);
+        let lacks_primary =
+            self.no_primary.is_some_and(|(_, reason)| self.health.has_reason(reason));
+        let is_masked = (is_good && (self.destination.is_refusing() || lacks_primary))
+            || ((is_good || reason == reason::SETTLING) && self.destination.is_outage());
         if !is_masked {
             self.health.set(reason, detail.into(), ctx.now);
         }
-    }
-
-    /// Sets the status and returns [`Transition::Recheck`].
-    pub fn recheck<T>(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: String) -> Flow<T> {
-        self.report(ctx, reason, detail);
-        Err(Transition::Recheck)
     }
 }
 

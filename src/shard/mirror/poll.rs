@@ -1,14 +1,17 @@
-//! The reading half of the copy: polls ahead of the sends, as far as the buffers allow.
+//! The reading half of the copy phase. It polls upstream while earlier messages are still being
+//! sent, as far as the feed's buffers allow, and queues the records for [`super::send`].
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::bad_record::{self, Cause};
+use super::bad_record::{self, BadRecordCause};
 use super::bottleneck::Awaited;
 use super::gap::GapDetector;
-use super::parts::{Flow, Parts, Transition, describe_failure, fail};
+use super::parts::{FeedParts, Flow, Transition, describe_failure, fail};
 use super::read_ahead::{ReadAhead, range_bytes};
-use super::send::is_moving;
-use super::throttle::Demand;
+use super::send::is_making_progress;
+use super::throttle::PollDemand;
+use super::upstream::Upstream;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
@@ -25,236 +28,276 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
-/// The pause between polls of a log that returns less than it held.
+/// The pause between polls while upstream's log is shorter than it was, as when the server is
+/// starting.
 const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The bytes of a poll and of its reply, without any message.
 const EMPTY_POLL_BYTES: u64 = 600;
-/// A poll that repeats a message to prove the history asks for at least this many new ones,
-/// whatever its path allows, unless they exceed [`send_size::LEAST`].
+/// A poll that repeats the last message read asks for at least this many new ones, even if pacing
+/// allows fewer, so that the repeated message is a small part of the reply. [`send_size::LEAST`]
+/// caps their bytes.
 const NEW_MESSAGES_PER_REPEAT: u64 = 8;
 
-/// On a long path, the second poll of a backlog may ask for this many bytes already.
+/// From a distant upstream, the second poll of a backlog may already ask for this many bytes.
+/// Growing in small steps would cost a round trip for each step.
 const FIRST_FAR_POLL: u64 = 256 << 10;
 
-/// A record that could not be read.
+/// An upstream record that has failed its checks.
 #[derive(Debug)]
-struct BadRecord {
+struct UnreadableRecord {
     offset: u64,
     why: String,
-    /// How often it was the next record to read.
-    seen: u32,
+    /// How many times the record has failed when it was the next one to read. After two, it counts
+    /// as corrupt.
+    failed_reads: u32,
     /// The reader's cursor when it was found.
     cursor: u64,
-    /// The latest poll asked for that message and no other.
+    /// Whether the latest poll asked for this message alone, without the one before it.
     is_alone: bool,
 }
 
-/// What the budget of the path from upstream allows a poll.
+/// The limits that pacing sets for one poll.
 #[derive(Clone, Copy, Debug)]
 struct PacedPoll {
     path: PathId,
+    /// The bytes that one request may have on this path.
     allowance: u64,
-    /// The most new messages.
+    /// The largest number of new messages to ask for.
     count: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Poller {
-    /// What the latest turn waited for.
-    pub wait: BufferWait,
-    pub ahead: ReadAhead,
+pub(super) struct FeedPoller {
+    /// The feed's wait for buffer memory, if its latest turn ended in one.
+    pub buffer_wait: BufferWait,
+    pub read_ahead: ReadAhead,
     gaps: GapDetector,
-    /// A lookup of the topic or of the nodes is in flight.
+    /// Whether a lookup of the upstream topic or of the cluster's nodes is in flight.
     pub is_looking_up: bool,
     /// Since when the feed has waited to look the topic up.
     asked_at: Option<Millis>,
-    bad: Option<BadRecord>,
-    /// The next message is larger than the shard's budget allows.
-    needs_slot: bool,
-    /// The cursor before which one connection has shown another message than was read there.
+    unreadable: Option<UnreadableRecord>,
+    /// Whether the next message is too large for the shard's buffers, so that the feed needs the
+    /// oversize permit.
+    needs_permit: bool,
+    /// The cursor at which a poll has returned another previous message than the one read earlier.
+    /// The feed acts on this only if a new connection shows the same.
     mismatch_at: Option<u64>,
     /// The bytes of the latest reply, which predict those of the next if no backlog is known.
     latest_reply: u64,
 }
 
-impl Poller {
-    /// No reply to an earlier lookup or query will be used.
+impl FeedPoller {
+    /// Forgets the lookup and the queries in flight, whose replies will not be used.
     pub fn forget_queries(&mut self) {
-        (self.is_looking_up, self.asked_at) = (false, None);
+        self.is_looking_up = false;
+        self.asked_at = None;
         self.gaps.set_jump(None);
     }
 
-    /// The feed leaves the copy phase.
+    /// Resets the poller when the feed leaves the copy phase.
     pub fn stop(&mut self) {
         self.forget_queries();
         self.gaps.forget_gap();
-        self.ahead.stop();
+        self.read_ahead.stop();
     }
 
-    /// The feed enters the copy phase.
+    /// Prepares the poller when the feed enters the copy phase at `position`.
     pub fn start(&mut self, position: u64) {
-        self.needs_slot = false;
-        // The messages before a damaged record are read again and copied first.
-        self.bad.take_if(|bad| bad.cursor != position);
+        self.needs_permit = false;
+        // Forget an unreadable record that was found at another position: the messages before it
+        // must be read and copied first.
+        self.unreadable.take_if(|record| record.cursor != position);
     }
 
-    /// What keeps the feed from polling, if it is memory.
+    /// Names the memory that the feed is waiting for, if any, for the status detail.
     pub fn waits_for(&self) -> Option<&'static str> {
-        if self.wait.is_starved() {
+        if self.buffer_wait.is_starved() {
             return Some("room in max_buffered_bytes");
         }
-        self.needs_slot.then_some("the buffer for large messages")
+        self.needs_permit.then_some("the buffer for large messages")
     }
 
-    /// What the feed waits for, if it has a backlog and no limit or fault holds it.
-    pub fn awaited(&self, parts: &Parts) -> Option<Awaited> {
-        let Parts { reader, writer, ledger, throttle, health, .. } = parts;
-        let backlog = reader.reported_end().saturating_sub(ledger.position());
+    /// What limits the feed's speed at this moment. Returns `None` if it has no backlog, is
+    /// throttled, or has a fault.
+    pub fn awaited(&self, parts: &FeedParts) -> Option<Awaited> {
+        let FeedParts { upstream, destination, checkpoint, health, .. } = parts;
+        let reader = upstream.reader();
+        let backlog = reader.reported_end().saturating_sub(checkpoint.position());
         let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
-        let is_free = health.is(reason::RUNNING) && !throttle.is_on;
-        let lacks_memory = self.waits_for().is_some() || self.ahead.lacks_memory;
-        (has_backlog && is_free).then(|| match writer.waiting() {
+        let is_free = health.has_reason(reason::RUNNING) && !upstream.is_throttled();
+        let lacks_memory = self.waits_for().is_some() || self.read_ahead.lacks_memory;
+        (has_backlog && is_free).then(|| match destination.writer().waiting() {
             1.. => Awaited::Ack,
             0 if lacks_memory => Awaited::Memory,
-            0 if self.ahead.is_off() => Awaited::SoleConnection,
+            0 if self.read_ahead.is_off() => Awaited::SoleConnection,
             0 => Awaited::Reply,
         })
     }
 
     pub fn forget_bad_record(&mut self) {
-        self.bad = None;
+        self.unreadable = None;
     }
 
-    pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+    /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
+    /// offsets, is settled before more messages are read.
+    pub fn turn(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
         self.gaps.skip_when_acked(parts, ctx)?;
         let may_read_ahead = self.may_read_ahead(parts);
         if !may_read_ahead {
-            self.ahead.clear(parts, ctx);
+            self.read_ahead.clear(&mut parts.buffers, ctx);
         }
-        if !ctx.conns.is_up(parts.up) || self.gaps.has_gap() {
-            return Ok(());
+        if !ctx.conns.is_up(parts.upstream.conn()) || self.gaps.has_gap() {
+            return Continue(());
         }
         if self.gaps.has_jump() {
             self.explain_jump(parts, ctx);
-        } else if !parts.history.is_verified {
+        } else if !parts.upstream.is_verified() {
             return self.look_up_topic(parts, ctx);
-        } else if let Some(bad) = self.bad.as_ref().filter(|bad| bad.seen > 1) {
-            if parts.writer.is_empty() {
-                let detail = format!("upstream offset {}: {}", bad.offset, bad.why);
+        } else if let Some(record) =
+            self.unreadable.as_ref().filter(|record| record.failed_reads > 1)
+        {
+            if parts.destination.writer().is_empty() {
+                let detail = format!("upstream offset {}: {}", record.offset, record.why);
                 ctx.wake(Some(ctx.now.mono));
-                return bad_record::condemn(parts, bad.offset, Cause::Corrupt, detail);
+                return bad_record::reject_message(
+                    parts,
+                    record.offset,
+                    BadRecordCause::Corrupt,
+                    detail,
+                );
             }
-        } else if let Some(to) = reached_gap(parts) {
-            if parts.writer.is_empty() {
-                parts.ledger.pass_gap(ctx, to);
+        } else if let Some(to) = parts.upstream.reached_gap() {
+            if parts.destination.writer().is_empty() {
+                parts.checkpoint.pass_gap(ctx, to);
                 parts.seek(None);
                 ctx.wake(Some(ctx.now.mono));
             }
         } else {
-            while !has_enough(parts) && self.ahead.join(parts, ctx) {}
-            let reads_ahead =
-                may_read_ahead && is_moving(parts, ctx.now.mono) && self.ahead.request(parts, ctx);
-            let is_covered = self.ahead.start().is_some_and(|at| at <= parts.reader.cursor());
-            if !has_enough(parts) && !is_covered {
+            while !has_read_enough(parts) && self.read_ahead.join(parts, ctx) {}
+            let reads_ahead = may_read_ahead
+                && is_making_progress(parts, ctx.now.mono)
+                && self.read_ahead.request(parts, ctx);
+            let is_covered =
+                self.read_ahead.start().is_some_and(|at| at <= parts.upstream.reader().cursor());
+            if !has_read_enough(parts) && !is_covered {
                 self.poll(parts, ctx, reads_ahead);
             }
         }
-        Ok(())
+        Continue(())
     }
 
-    /// Whether the log goes on plainly from a message that a range can be compared with.
-    fn may_read_ahead(&self, parts: &Parts) -> bool {
-        let Parts { reader, gap_ahead, throttle, poison, bad, buffers, .. } = parts;
-        let is_plain = self.bad.is_none() && !bad.has_verdict() && gap_ahead.is_none();
-        let is_large = self.needs_slot || buffers.claims_slot();
-        let is_known = parts.history.is_verified
+    /// Whether reading ahead is safe: the last message read is known, so that a range can be
+    /// checked against it, and no gap, bad record, oversize message, rate limit or outage needs
+    /// attention.
+    fn may_read_ahead(&self, parts: &FeedParts) -> bool {
+        let FeedParts { upstream, destination, bad_records, buffers, .. } = parts;
+        let reader = upstream.reader();
+        let is_plain = self.unreadable.is_none()
+            && !bad_records.has_pending_skip()
+            && upstream.gap_ahead().is_none();
+        let is_large = self.needs_permit || buffers.claims_permit();
+        let is_known = parts.upstream.is_verified()
             && reader.last_read().is_some()
             && reader.not_ready_since().is_none();
-        is_plain && is_known && !is_large && !throttle.is_on && !poison.is_outage
+        is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_outage()
     }
 
-    /// Queries share one loan, so a lookup in flight comes first.
-    fn explain_jump(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    /// Sends the next query that explains a jump in the offsets. It waits for a lookup in flight,
+    /// because both use the same borrowed memory.
+    fn explain_jump(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
         if !self.is_looking_up {
             self.gaps.query(parts, ctx);
         }
     }
 
     /// Each new connection looks up the nodes and then the topic before its first poll.
-    fn look_up_topic(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+    fn look_up_topic(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
         let asked_at = *self.asked_at.get_or_insert(ctx.now.mono);
         if self.is_looking_up || !parts.buffers.borrow_for_lookup(ctx) {
-            return Ok(());
+            return Continue(());
         }
         self.is_looking_up = true;
         if parts.request_roster(ctx, Purpose::UpstreamRoster) {
-            return Ok(());
+            return Continue(());
         }
-        let Some(lookup) = parts.look_up(ctx, Purpose::Identity, asked_at) else { return Ok(()) };
+        let Some(lookup) = parts.look_up(ctx, Purpose::Identity, asked_at) else {
+            return Continue(());
+        };
         parts.buffers.return_loan(ctx);
-        // No reply will bring the next turn.
+        // Another feed's answer was used, so no reply will arrive to trigger the next turn.
         ctx.wake(Some(ctx.now.mono));
         self.handle_topic(parts, ctx, lookup.info.as_ref())?;
         self.turn(parts, ctx)
     }
 
-    /// While the feed `reads_ahead`, its own polls have the size of a range.
-    fn poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, reads_ahead: bool) {
+    /// Sizes the next poll, reserves memory for its reply and sends it, unless something makes the
+    /// feed wait. While the feed `reads_ahead`, the poll has the size of a read-ahead range.
+    fn poll(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, reads_ahead: bool) {
         let now = ctx.now.mono;
-        if self.needs_slot && !parts.buffers.has_slot() {
-            return request_slot(parts, ctx);
+        if self.needs_permit && !parts.buffers.has_permit() {
+            return request_permit(parts, ctx);
         }
-        let (moving, is_outage) = (is_moving(parts, now), parts.poison.is_outage);
-        // During an outage one message is enough to see whether it has ended.
-        let room = if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, moving) };
+        let (is_progressing, is_outage) =
+            (is_making_progress(parts, now), parts.destination.is_outage());
+        // During an outage at the destination, read only one message. That is enough to test
+        // whether sends work again.
+        let room =
+            if is_outage { 0 } else { ctx.budget.available(&parts.buffers.polls, is_progressing) };
         let range_size = reads_ahead.then(|| range_bytes(parts));
         let size = range_size.unwrap_or_else(|| poll_size(parts));
-        let (count, bytes) = parts.reader.whole_records(size);
+        let (count, bytes) = parts.upstream.reader().whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
-        let most = u64::from(parts.plan.max_batch_bytes).min(room / 2);
+        let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
         let target = bytes.max(range_size.unwrap_or(USUAL_BATCH.into())).min(most);
-        parts.reader.set_limits_bytes(ctx.conns.slot(parts.up).capabilities.limits_bytes);
+        let limits_bytes = ctx.conns.slot(parts.upstream.conn()).capabilities.limits_bytes;
+        parts.upstream.reader_mut().set_limits_bytes(limits_bytes);
         if parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH) {
-            parts.reader.raise_count(FIRST_FAR_POLL / parts.reader.likely_message_size());
+            let count = FIRST_FAR_POLL / parts.upstream.reader().likely_message_size();
+            parts.upstream.reader_mut().raise_count(count);
         }
-        let Some(mut poll) = parts.reader.ask(now, target) else {
-            return ctx.wake(Some(parts.reader.next_at()));
+        let Some(mut poll) = parts.upstream.reader().ask(now, target) else {
+            return ctx.wake(Some(parts.upstream.reader().next_at()));
         };
         if poll.reserve > ctx.budget.ceiling() {
-            // Together with the message that proves the history, the reply would never fit.
-            poll = parts.reader.ask(now, 0).unwrap_or(poll);
+            // With the repeated previous message, the reply would never fit, so ask for less.
+            poll = parts.upstream.reader().ask(now, 0).unwrap_or(poll);
         }
-        self.stop_short(parts, &mut poll);
+        self.end_before_obstacle(&parts.upstream, &mut poll);
         let Some(paced) = self.pace(parts, ctx, poll, reads_ahead) else { return };
-        let Some(count) = throttled(parts, ctx, poll, count.min(paced.count)) else { return };
+        let Some(count) = throttled_count(parts, ctx, poll, count.min(paced.count)) else { return };
         let wanted = WantedPoll {
-            feed: parts.id,
-            source: &parts.plan.key,
-            conns: [parts.up, parts.down()],
-            backlog_bytes: parts.reader.appetite(),
+            feed: parts.config.id,
+            source: &parts.config.plan.key,
+            conns: [parts.upstream.conn(), parts.destination.conn()],
+            backlog_bytes: parts.upstream.reader().appetite(),
             target_bytes: size,
             available_bytes: most,
         };
-        if parts.buffers.has_slot() {
-            (poll.count, poll.reserve) = (1, LARGE_SLOT);
+        if parts.buffers.has_permit() {
+            poll.count = 1;
+            poll.reserve = LARGE_SLOT;
         } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
-            self.needs_slot = true;
-            return request_slot(parts, ctx);
-        } else if moving
+            self.needs_permit = true;
+            return request_permit(parts, ctx);
+        } else if is_progressing
             && !is_outage
-            // A large message without room must keep its place in the fair queue.
+            // A large message that has no room yet must not enter this queue, or it would lose its
+            // place in the budget's fair queue.
             && poll.reserve <= room.max(FEED_SHARE)
-            && self.wait.queue_up(ctx, wanted)
+            && self.buffer_wait.queue_up(ctx, wanted)
         {
             return;
-        } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, moving) {
+        } else if ctx.budget.reserve(&mut parts.buffers.polls, poll.reserve, is_progressing) {
             parts.buffers.withdraw_request();
         } else {
-            // The ranges after this poll may hold the memory that it needs.
-            self.ahead.clear(parts, ctx);
-            // A feed that does not move needs its own ack first, which brings a turn.
-            if moving {
+            // Drop the ranges that were read ahead, because they may hold the memory that this poll
+            // needs.
+            self.read_ahead.clear(&mut parts.buffers, ctx);
+            // A feed without progress does not queue for memory. Its next ack frees some, and
+            // triggers a turn.
+            if is_progressing {
                 self.wait_for_memory(parts, ctx, poll.reserve);
             }
             return;
@@ -266,22 +309,22 @@ impl Poller {
     /// has to wait, because too many bytes from upstream are in flight already.
     fn pace(
         &self,
-        parts: &Parts,
+        parts: &FeedParts,
         ctx: &mut Ctx<'_>,
         poll: PollRequest,
         reads_ahead: bool,
     ) -> Option<PacedPoll> {
-        let (reader, path) = (&parts.reader, parts.path_for(ctx, Purpose::Poll));
+        let (reader, path) = (parts.upstream.reader(), parts.path_for(ctx, Purpose::Poll));
         let paths = &mut ctx.conns.paths;
-        // A feed that waits for memory was admitted before. It would lose its place in that queue
-        // if it had to wait here again.
+        // A feed that waits for memory has passed this check before. It would lose its place in the
+        // queue for memory if it had to wait here again.
         let expected = self.expected_bytes(reader, poll);
-        if !self.wait.was_waiting() && !paths.admit(path, parts.id, expected) {
+        if !self.buffer_wait.was_waiting() && !paths.admit(path, parts.config.id, expected) {
             return None;
         }
         let allowance =
             paths.allowance(path, if reads_ahead { paths.connections(path) } else { 1 });
-        let least = match reader.must_prove(ctx.now.mono) {
+        let least = match reader.includes_overlap(ctx.now.mono) {
             true => (NEW_MESSAGES_PER_REPEAT * reader.likely_message_size()).min(send_size::LEAST),
             false => 0,
         };
@@ -289,6 +332,7 @@ impl Poller {
         Some(PacedPoll { path, allowance, count })
     }
 
+    /// Estimates the bytes that a poll and its reply will put on the path.
     fn expected_bytes(&self, reader: &Reader, poll: PollRequest) -> u64 {
         let message = reader.likely_message_size();
         let backlog = (reader.end() - reader.cursor()).saturating_mul(message);
@@ -296,94 +340,116 @@ impl Poller {
         asked.min(backlog.max(self.latest_reply)) + EMPTY_POLL_BYTES
     }
 
-    fn send_poll(&self, parts: &mut Parts, ctx: &mut Ctx<'_>, poll: PollRequest, paced: PacedPoll) {
+    fn send_poll(
+        &self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        poll: PollRequest,
+        paced: PacedPoll,
+    ) {
         let now = ctx.now.mono;
-        // On a full path the allowance sets the size, so a probe would only leave the link idle.
+        // A probe is a poll of one message that measures the delay. On a full path pacing decides
+        // the size, so a probe would only leave the link idle.
         let is_probe = parts.rtt.poll_size.wants_probe() && !ctx.conns.paths.is_full(paced.path);
         parts.rtt.is_poll_probe = is_probe;
-        let poll = parts.reader.shorten(now, poll, if is_probe { 1 } else { paced.count });
-        parts.reader.asked_at(now, poll);
-        if parts.throttle.is_on {
-            parts.throttle.handle_poll();
+        let poll =
+            parts.upstream.reader().shorten(now, poll, if is_probe { 1 } else { paced.count });
+        parts.upstream.reader_mut().asked_at(now, poll);
+        if parts.upstream.is_throttled() {
+            parts.upstream.throttle_mut().handle_poll();
         }
-        let expected = self.expected_bytes(&parts.reader, poll);
-        parts.prepare_poll(ctx, parts.up, expected);
-        parts.poll_within(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
+        let expected = self.expected_bytes(parts.upstream.reader(), poll);
+        parts.prepare_poll(ctx, parts.upstream.conn(), expected);
+        parts.poll_with_limit(ctx, Purpose::Poll, poll.from, poll.count, poll.reserve);
         parts.begin_transfer(ctx, paced.path, expected, paced.allowance);
     }
 
-    /// Polls up to a damaged record, a recorded gap or a range that is read ahead, not into it.
-    fn stop_short(&mut self, parts: &Parts, poll: &mut PollRequest) {
+    /// Shortens `poll` so that it ends before an unreadable record, a recorded gap, or the first
+    /// range that is being read ahead.
+    fn end_before_obstacle(&mut self, upstream: &Upstream, poll: &mut PollRequest) {
         let PollFrom::Offset(from) = poll.from else { return };
         let mut end_before = |offset: u64| {
             let most = offset.saturating_sub(from).max(1);
             poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
         };
-        if let Some(bad) = &mut self.bad {
-            bad.is_alone = from == bad.offset;
-            end_before(bad.offset);
+        if let Some(record) = &mut self.unreadable {
+            record.is_alone = from == record.offset;
+            end_before(record.offset);
         }
-        if let Some(gap) = &parts.gap_ahead {
+        if let Some(gap) = upstream.gap_ahead() {
             end_before(gap.start);
         }
-        self.ahead.start().into_iter().for_each(end_before);
+        self.read_ahead.start().into_iter().for_each(end_before);
     }
 
-    /// Joins the fair queue. Slow feeds may hold the pool for minutes, so a large message that has
-    /// waited for long also asks for the slot, and takes whichever comes first.
-    fn wait_for_memory(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, bytes: u64) {
+    /// Queues the feed for `bytes` of buffer memory. Slow feeds may hold the buffers for minutes,
+    /// so a large message that has waited long also requests the oversize permit, and uses
+    /// whichever comes first.
+    fn wait_for_memory(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, bytes: u64) {
         ctx.budget.wait_for(&parts.buffers.polls, bytes);
-        if self.wait.starve(ctx.now.mono) && bytes > FEED_SHARE {
-            request_slot(parts, ctx);
+        if self.buffer_wait.starve(ctx.now.mono) && bytes > FEED_SHARE {
+            request_permit(parts, ctx);
         }
     }
 
+    /// Checks that a lookup shows the upstream topic that the position belongs to.
     pub fn handle_topic(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &Ctx<'_>,
         info: Option<&TopicInfo>,
     ) -> Flow {
-        (self.is_looking_up, self.asked_at) = (false, None);
-        if let Some(seen) = parts.history.check_age(ctx, &parts.ledger, info)? {
+        self.is_looking_up = false;
+        self.asked_at = None;
+        if let Some(created_at) =
+            parts.upstream.history_mut().check_identity(ctx, &parts.checkpoint, info)?
+        {
             let detail = format!(
                 "upstream topic {} was created at {}, expected the topic created at {}",
-                parts.topic.upstream,
-                UnixMicros(seen),
-                UnixMicros(parts.ledger.entry().upstream_created_at)
+                parts.config.topic.upstream,
+                UnixMicros(created_at),
+                UnixMicros(parts.checkpoint.entry().upstream_created_at)
             );
-            parts.history.changed(&mut parts.ledger, detail)?;
-            return Err(Transition::Restart);
+            parts.upstream.history_mut().handle_replaced(&mut parts.checkpoint, detail)?;
+            return Break(Transition::ResumeAgain);
         }
-        parts.history.check_partition(info, parts.partition)?;
-        parts.history.is_verified = true;
-        if parts.reader.not_ready_since().is_none() {
-            parts.report(ctx, reason::RUNNING, "");
+        parts.upstream.history_mut().check_partition(info, parts.config.partition)?;
+        parts.upstream.mark_verified();
+        if parts.upstream.reader().not_ready_since().is_none() {
+            parts.set_status(ctx, reason::RUNNING, "");
         }
-        Ok(())
+        Continue(())
     }
 
+    /// Handles the reply to a query that explains a jump in the offsets.
     pub fn handle_earliest(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow {
         let had_jump = self.gaps.has_jump();
         let loss = self.gaps.handle_reply(parts, ctx, polled);
         if had_jump && !self.gaps.has_jump() {
-            parts.buffers.release_slot(ctx);
-            self.needs_slot = false;
+            parts.buffers.release_permit(ctx);
+            self.needs_permit = false;
         }
-        loss?.map_or(Ok(()), |detail| self.handle_mismatch(parts, ctx, detail))
+        loss?.map_or(Continue(()), |detail| self.handle_mismatch(parts, ctx, detail))
     }
 
-    pub fn handle_poll(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, polled: Polled) -> Flow {
-        let (bytes, asked, answered) = (polled.body_len(), parts.partition, polled.partition);
+    /// Handles the reply to a poll. New records go to the writer's queue.
+    pub fn handle_poll(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        polled: Polled,
+    ) -> Flow {
+        let (bytes, asked, answered) =
+            (polled.body_len(), parts.config.partition, polled.partition);
         parts.rtt.handle_poll(bytes);
         self.latest_reply = bytes;
         let outcome = if answered == asked {
-            parts.reader.handle_reply(ctx.now.mono, polled, ctx.reply_scan.take())
+            parts.upstream.reader_mut().handle_reply(ctx.now.mono, polled, ctx.reply_scan.take())
         } else {
             Outcome::Wrong(format!(
                 "polled partition {asked}, but the reply is for partition {answered}"
@@ -393,240 +459,272 @@ impl Poller {
         if !has_records {
             ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
         }
-        let has_more = parts.reader.reported_end() > parts.reader.cursor();
-        if parts.throttle.is_on {
-            // A poll that only confirms the end is free, or an idle source could use up its limit.
+        let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
+        if parts.upstream.is_throttled() {
+            // A poll that only confirms the end of the log is not counted, or an idle source could
+            // use up its rate limit.
             let counted = if has_records || has_more { bytes } else { 0 };
-            parts.throttle.handle_reply(ctx.bucket, ctx.now.mono, counted);
+            parts.upstream.throttle_mut().handle_reply(ctx.bucket, ctx.now.mono, counted);
         }
-        let keeps_slot =
+        let keeps_permit =
             matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
-        if parts.buffers.has_slot() && !keeps_slot {
-            self.needs_slot = false;
+        if parts.buffers.has_permit() && !keeps_permit {
+            self.needs_permit = false;
             if !has_records {
-                parts.buffers.release_slot(ctx);
+                parts.buffers.release_permit(ctx);
             }
         }
         match outcome {
             Outcome::Records(run) => {
                 let held = (bytes + run.overhead()).min(parts.buffers.polls.for_reply().max(bytes));
                 ctx.budget.arrived(&mut parts.buffers.polls, held, run.next_offset());
-                self.bad.take_if(|bad| bad.offset < run.next_offset());
-                if parts.writer.is_empty() {
-                    parts.health.moved(ctx.now.mono);
+                self.unreadable.take_if(|record| record.offset < run.next_offset());
+                if parts.destination.writer().is_empty() {
+                    parts.health.record_progress(ctx.now.mono);
                 }
-                parts.writer.push(*run);
+                parts.destination.writer_mut().push(*run);
                 self.report_running(parts, ctx);
             }
-            // Only the proof has come, from a log that still owes the messages after it.
-            Outcome::Idle if parts.reader.not_ready_since().is_some() => {}
+            // Only the repeated message has arrived, although the log claims to have later ones.
+            // Keep the status that says so.
+            Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
             Outcome::Idle => {
-                if parts.writer.is_empty() && !has_more {
+                if parts.destination.writer().is_empty() && !has_more {
                     // Nothing is left to send, so earlier failures no longer matter.
-                    parts.leader.handle_accepted();
-                    parts.poison.end_outage();
+                    parts.destination.handle_caught_up();
                     parts.health.clear_failures();
                 }
                 self.report_running(parts, ctx);
             }
             Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
             Outcome::Jump { found } => self.handle_jump(parts, ctx, found),
-            Outcome::Wrong(detail) => distrust(parts, ctx, detail),
+            Outcome::Wrong(detail) => reject_reply(parts, ctx, detail),
             Outcome::OtherHistory(detail) => self.handle_mismatch(parts, ctx, detail)?,
             Outcome::Bad(error) => self.handle_bad_record(parts, ctx, error.offset, error.why),
         }
-        Ok(())
+        Continue(())
     }
 
-    fn report_running(&mut self, parts: &mut Parts, ctx: &Ctx<'_>) {
+    fn report_running(&mut self, parts: &mut FeedParts, ctx: &Ctx<'_>) {
         self.mismatch_at = None;
         parts.backoff.reset();
-        parts.report(ctx, reason::RUNNING, "");
+        parts.set_status(ctx, reason::RUNNING, "");
     }
 
-    fn handle_jump(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, found: u64) {
+    fn handle_jump(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, found: u64) {
         self.gaps.set_jump(Some(found));
         self.explain_jump(parts, ctx);
     }
 
-    /// The last message read has changed. A second connection rules out damage in transit.
-    fn handle_mismatch(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) -> Flow {
-        let cursor = parts.reader.cursor();
+    /// Handles a poll that returned another message at the offset of the last one read. The feed
+    /// reconnects and polls again before it concludes anything, to rule out damage in transit.
+    fn handle_mismatch(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+    ) -> Flow {
+        let cursor = parts.upstream.reader().cursor();
         if self.mismatch_at.replace(cursor) != Some(cursor) {
-            parts.ledger.error(detail);
-            ctx.conns.close_slot(parts.up, ctx.out);
-            return Ok(());
+            parts.checkpoint.record_error(detail);
+            parts.upstream.close(ctx);
+            return Continue(());
         }
-        parts.history.lost(&mut parts.ledger, detail)?;
+        parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
         self.mismatch_at = None;
-        Err(Transition::Restart)
+        Break(Transition::ResumeAgain)
     }
 
-    fn handle_not_ready(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) -> Flow {
+    /// Handles a log that is shorter than before or withholds messages. The server may be starting,
+    /// so the feed waits for `reset_grace` before it concludes that messages were lost.
+    fn handle_not_ready(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+    ) -> Flow {
         let now = ctx.now.mono;
-        let since = parts.reader.not_ready_since().unwrap_or(now);
-        let (reason, detail) = parts.history.explain_lag(ctx, since, detail);
-        let is_lasting = now.since(since) >= parts.plan.reset_grace
+        let since = parts.upstream.reader().not_ready_since().unwrap_or(now);
+        let (reason, detail) = parts.upstream.history().explain_lag(ctx, since, detail);
+        let is_lasting = now.since(since) >= parts.config.plan.reset_grace
             || sabotage::is(Sabotage::EmptyAnswerIsReset);
-        let end = parts.reader.reported_end();
-        if is_lasting && end > parts.reader.cursor() {
-            // Retention or a crash may have removed the messages. The start of the log tells.
+        let end = parts.upstream.reader().reported_end();
+        if is_lasting && end > parts.upstream.reader().cursor() {
+            // Retention or a crash may have removed the messages. A query for the start of the log
+            // will show which.
             self.handle_jump(parts, ctx, end);
-            return Ok(());
+            return Continue(());
         }
-        if is_lasting && !parts.history.may_lag(ctx) {
-            parts.history.lost(&mut parts.ledger, detail)?;
-            return Err(Transition::Restart);
+        if is_lasting && !parts.upstream.history().may_lag(ctx) {
+            parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+            return Break(Transition::ResumeAgain);
         }
-        if !parts.health.is(reason) {
-            parts.ledger.error(detail.clone());
+        if !parts.health.has_reason(reason) {
+            parts.checkpoint.record_error(detail.clone());
         }
-        parts.report(ctx, reason, detail);
-        parts.reader.sleep_until(now + NOT_READY_PAUSE);
-        (parts.history.is_verified, self.asked_at) = (false, None);
-        Ok(())
+        parts.set_status(ctx, reason, detail);
+        parts.upstream.reader_mut().sleep_until(now + NOT_READY_PAUSE);
+        parts.upstream.require_verification();
+        self.asked_at = None;
+        Continue(())
     }
 
     fn handle_bad_record(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         offset: u64,
         why: String,
     ) {
-        let cursor = parts.reader.cursor();
-        parts.ledger.error(format!("upstream offset {offset}: {why}"));
-        let earlier = self.bad.take().filter(|bad| bad.cursor == cursor);
+        let cursor = parts.upstream.reader().cursor();
+        parts.checkpoint.record_error(format!("upstream offset {offset}: {why}"));
+        let earlier = self.unreadable.take().filter(|record| record.cursor == cursor);
         if offset > cursor && earlier.is_none() {
-            // The messages before it are copied first.
-            self.bad = Some(BadRecord { offset, why, seen: 0, cursor, is_alone: false });
+            // The messages before the unreadable record are copied first.
+            self.unreadable =
+                Some(UnreadableRecord { offset, why, failed_reads: 0, cursor, is_alone: false });
             return;
         }
-        // A damaged header may name any offset, so the damaged record is the one at the cursor.
-        let earlier = earlier.filter(|bad| bad.offset == cursor);
-        let mut seen = 1 + earlier.as_ref().map_or(0, |bad| bad.seen);
-        if parts.bad.skips && earlier.is_some_and(|bad| !bad.is_alone) {
-            // The damage may be in the message that proves the history. It was copied before.
-            parts.reader.seek(cursor, None);
-            seen = 1;
+        // The offset in a damaged header cannot be trusted, so the record at the cursor is taken to
+        // be the damaged one.
+        let earlier = earlier.filter(|record| record.offset == cursor);
+        let mut failed_reads = 1 + earlier.as_ref().map_or(0, |record| record.failed_reads);
+        if parts.bad_records.may_skip && earlier.is_some_and(|record| !record.is_alone) {
+            // The damage may be in the repeated previous message, which is already copied. Poll
+            // again without it.
+            parts.upstream.reader_mut().seek(cursor, None);
+            failed_reads = 1;
         }
-        self.bad = Some(BadRecord { offset: cursor, why, seen, cursor, is_alone: false });
-        if seen == 1 {
-            // A second connection tells damage in transit from damage on disk.
-            ctx.conns.close_slot(parts.up, ctx.out);
+        self.unreadable =
+            Some(UnreadableRecord { offset: cursor, why, failed_reads, cursor, is_alone: false });
+        if failed_reads == 1 {
+            // Reconnect and read again, to tell damage in transit from damage on disk.
+            parts.upstream.close(ctx);
         }
     }
 
-    /// A poll, lookup or query has failed. It is repeated, on a new connection if this one ends.
+    /// Handles a failed poll, lookup or query. A later turn repeats it, on a new connection if the
+    /// failure has ended this one.
     pub fn handle_failure(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         purpose: Purpose,
         failure: &Failure,
     ) -> Flow {
-        parts.ledger.error(describe_failure(purpose, failure));
+        parts.checkpoint.record_error(describe_failure(purpose, failure));
         let is_poll = purpose == Purpose::Poll;
         if is_poll {
             ctx.budget.arrived(&mut parts.buffers.polls, 0, 0);
-            // Its size may have been the cause.
+            // The size of the poll may have caused the failure, so start again with small polls.
             parts.rtt.poll_size.restart();
         } else {
             self.forget_queries();
         }
         match failure {
-            Failure::TooLarge { size } if parts.buffers.has_slot() => {
+            Failure::TooLarge { size } if parts.buffers.has_permit() => {
                 let detail = format!(
                     "the message at upstream offset {} needs a frame of {size} bytes, at most \
                      {LARGE_SLOT} can be buffered",
-                    parts.reader.cursor()
+                    parts.upstream.reader().cursor()
                 );
                 if !is_poll {
                     return fail(reason::BAD_RECORD, detail);
                 }
-                let offset = parts.reader.cursor();
-                bad_record::condemn(parts, offset, Cause::TooLarge, detail)?;
-                return Err(Transition::Restart);
+                let offset = parts.upstream.reader().cursor();
+                bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail)?;
+                return Break(Transition::ResumeAgain);
             }
-            Failure::TooLarge { size } if is_poll => parts.reader.too_large(u64::from(*size)),
+            Failure::TooLarge { size } if is_poll => {
+                parts.upstream.reader_mut().too_large(u64::from(*size))
+            }
             Failure::TooLarge { .. } => {
-                self.needs_slot = true;
-                parts.reader.unanswered();
+                self.needs_permit = true;
+                parts.upstream.reader_mut().unanswered();
             }
-            _ if is_poll => parts.reader.unanswered(),
+            _ if is_poll => parts.upstream.reader_mut().unanswered(),
             _ => {}
         }
-        // The slot can serve another feed meanwhile.
-        parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
+        // Let another feed use the oversize permit until the poll is repeated.
+        parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
         if let Failure::Refused(code) = *failure {
             let (reason, detail) = match code {
-                ServerError::UNAUTHORIZED => (reason::UNAUTHORIZED, parts.denied_read(parts.up)),
+                ServerError::UNAUTHORIZED => {
+                    (reason::UNAUTHORIZED, parts.describe_denied_read(parts.upstream.conn()))
+                }
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
-            parts.report(ctx, reason, detail);
-            parts.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-            (parts.history.is_verified, self.asked_at) = (false, None);
+            parts.set_status(ctx, reason, detail);
+            parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+            parts.upstream.require_verification();
+            self.asked_at = None;
             if (ServerError { code }).is_unauthenticated() {
-                ctx.conns.close_slot(parts.up, ctx.out);
+                parts.upstream.close(ctx);
             }
         }
-        Ok(())
+        Continue(())
     }
 }
 
-/// The bytes to poll for. They follow upstream's delay, but are at least a quarter of a send,
-/// because a feed holds at most [`PARTS_MOST`] replies for the outstanding send and the next.
-fn poll_size(parts: &Parts) -> u64 {
-    let most = u64::from(parts.plan.max_batch_bytes);
+/// The number of bytes to poll for. It grows with the delay to upstream. It is also at least a
+/// quarter of a send, because a feed holds at most [`PARTS_MOST`] replies, which must fill both the
+/// send in flight and the next one.
+fn poll_size(parts: &FeedParts) -> u64 {
+    let most = u64::from(parts.config.plan.max_batch_bytes);
     let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);
     parts.rtt.poll_size.bytes().max(part).min(most)
 }
 
-/// The end of the recorded gap that the reader has come to.
-fn reached_gap(parts: &Parts) -> Option<u64> {
-    parts.gap_ahead.as_ref().filter(|gap| gap.start == parts.reader.cursor()).map(|gap| gap.end)
-}
-
-/// Lowers the `count` of a poll to what `max_bytes_per_second` allows, or waits. The holder of the
-/// large slot has had its turn, and must not keep the slot from others.
-fn throttled(parts: &mut Parts, ctx: &mut Ctx<'_>, poll: PollRequest, count: u64) -> Option<u64> {
-    if !parts.throttle.is_on || parts.buffers.has_slot() {
+/// Lowers the message `count` of a poll to what `max_bytes_per_second` allows, or returns `None` if
+/// the feed must wait. A feed with the oversize permit never waits here, because it would keep the
+/// permit from others.
+fn throttled_count(
+    parts: &mut FeedParts,
+    ctx: &mut Ctx<'_>,
+    poll: PollRequest,
+    count: u64,
+) -> Option<u64> {
+    if !parts.upstream.is_throttled() || parts.buffers.has_permit() {
         return Some(count);
     }
-    let (reader, message) = (&parts.reader, parts.reader.message_size());
+    let (reader, message) = (parts.upstream.reader(), parts.upstream.reader().message_size());
     let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
     let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
-    let demand = Demand { most, known: backlog.saturating_mul(message), message };
-    let admitted = parts.throttle.admit(ctx.bucket, ctx.now.mono, demand);
+    let demand = PollDemand { most, known: backlog.saturating_mul(message), message };
+    let admitted = parts.upstream.throttle_mut().admit(ctx.bucket, ctx.now.mono, demand);
     admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.wake(Some(at))).ok()
 }
 
-/// Whether enough is read, or being read, for the next send.
-fn has_enough(parts: &Parts) -> bool {
-    // A reply of whole records may have as little as half of the size that was wanted.
-    let size = parts.rtt.send_size.bytes().min(parts.plan.max_batch_bytes.into());
-    let most = match parts.writer.waiting() + poll_size(parts).min(size) / 2 > size {
-        _ if parts.buffers.has_slot() => 1,
-        // One that is being sent, and one that is ready.
+/// Whether the feed has read enough for its next send, or has a poll in flight.
+fn has_read_enough(parts: &FeedParts) -> bool {
+    // A reply that ends with a whole record may have as little as half of the requested size.
+    let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
+    let most = match parts.destination.writer().waiting() + poll_size(parts).min(size) / 2 > size {
+        _ if parts.buffers.has_permit() => 1,
+        // Two replies are enough: one that is being sent, and one that is ready for the next send.
         true => 2,
         false => PARTS_MOST,
     };
-    parts.reader.is_waiting() || parts.buffers.polls.replies() >= most
+    parts.upstream.reader().is_waiting() || parts.buffers.polls.replies() >= most
 }
 
-fn request_slot(parts: &mut Parts, ctx: &mut Ctx<'_>) {
-    if ctx.now.mono < parts.reader.next_at() {
-        ctx.wake(Some(parts.reader.next_at()));
-    } else if parts.writer.is_empty() && parts.buffers.polls.total() == 0 && !ctx.lane.failing() {
-        parts.buffers.request_slot(ctx);
+/// Requests the oversize permit once a poll is due and the feed holds no other messages.
+fn request_permit(parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
+    if ctx.now.mono < parts.upstream.reader().next_at() {
+        ctx.wake(Some(parts.upstream.reader().next_at()));
+    } else if parts.destination.writer().is_empty()
+        && parts.buffers.polls.total() == 0
+        && !ctx.lane.failing()
+    {
+        parts.buffers.request_permit(ctx);
     }
 }
 
-/// A reply cannot be trusted. The poll is repeated on a new connection after a back-off.
-pub(super) fn distrust(parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String) {
-    parts.ledger.error(detail.clone());
-    parts.report(ctx, reason::WAITING_UPSTREAM, detail);
-    parts.reader.unanswered();
-    parts.reader.punish_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
-    ctx.conns.close_slot(parts.up, ctx.out);
+/// Rejects a reply that contradicts its request or an earlier reply. The poll is repeated on a new
+/// connection after a delay.
+pub(super) fn reject_reply(parts: &mut FeedParts, ctx: &mut Ctx<'_>, detail: String) {
+    parts.checkpoint.record_error(detail.clone());
+    parts.set_status(ctx, reason::WAITING_UPSTREAM, detail);
+    let until = ctx.now.mono + parts.backoff.failed(ctx.rng);
+    parts.upstream.reconnect_at(ctx, until);
 }

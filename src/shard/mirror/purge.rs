@@ -4,61 +4,66 @@
 //! connection. A crash breaks every connection. If the daemon was not there to see that, the loss
 //! counts as a crash only if some partition kept messages.
 //!
-//! Retention leaves the same picture when it removes a partition's only message. No answer of the
-//! server rules that out, so in a topic with retention it counts as a purge.
+//! Retention also leaves a partition that ends at offset 0 when it removes the only message. No
+//! reply of the server can rule that out, so in a topic with retention this case counts as a purge.
 
-/// What has become of the connection of the latest resume.
+/// The state of the connection on which the latest resume finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Connection {
+enum ResumeConnection {
     /// The feed has not resumed yet.
     #[default]
     Unknown,
     Open,
     Closed,
-    /// It, or an attempt to replace it, has failed.
+    /// The connection, or an attempt to replace it, has failed.
     Broken,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct PurgeDetector {
-    connection: Connection,
-    /// A lookup since then showed this many partitions, all empty. Later lookups do not count,
-    /// because other feeds of the topic may have written meanwhile.
+    connection: ResumeConnection,
+    /// The topic's number of partitions, if a lookup since the latest resume showed all of them
+    /// empty. Later lookups do not clear this, because other feeds may have written to the topic
+    /// meanwhile.
     empty_partitions: Option<u32>,
 }
 
 impl PurgeDetector {
     pub fn handle_resumed(&mut self) {
-        *self = PurgeDetector { connection: Connection::Open, empty_partitions: None };
+        *self = PurgeDetector { connection: ResumeConnection::Open, empty_partitions: None };
     }
 
     pub fn handle_conn_down(&mut self, is_fault: bool) {
-        if matches!(self.connection, Connection::Open | Connection::Closed) {
-            self.connection = if is_fault { Connection::Broken } else { Connection::Closed };
+        if matches!(self.connection, ResumeConnection::Open | ResumeConnection::Closed) {
+            self.connection =
+                if is_fault { ResumeConnection::Broken } else { ResumeConnection::Closed };
         }
     }
 
-    /// A lookup has shown a topic in which all of these partitions end at offset 0.
+    /// Records a lookup in which all `partitions` of the topic end at offset 0.
     pub fn handle_unwritten(&mut self, partitions: u32) {
-        if self.connection != Connection::Broken {
+        if self.connection != ResumeConnection::Broken {
             self.empty_partitions = Some(partitions);
         }
     }
 
-    /// Whether the server cannot have restarted. `is_single`: no other node can have taken over.
+    /// Whether the server cannot have restarted since the latest resume. `is_single` means that
+    /// there is no other node that could have taken over.
     pub fn has_not_crashed(&self, is_single: bool) -> bool {
-        self.connection == Connection::Open && is_single
+        self.connection == ResumeConnection::Open && is_single
     }
 
-    /// Whether a partition that ended at `known` and now ends at 0 counts as purged.
-    pub fn explains(&self, known: u64, is_single: bool, has_retention: bool) -> bool {
-        let may_have_expired = known == 1 && has_retention;
+    /// Whether a partition that ended at `expected_end` and now ends at 0 counts as purged.
+    pub fn explains(&self, expected_end: u64, is_single: bool, has_retention: bool) -> bool {
+        let may_have_expired = expected_end == 1 && has_retention;
         let is_unwritten = self.empty_partitions.is_some();
-        may_have_expired || (known > 0 && (is_unwritten || self.has_not_crashed(is_single)))
+        may_have_expired || (expected_end > 0 && (is_unwritten || self.has_not_crashed(is_single)))
     }
 
-    /// The same for `copied` messages that the server has spread over all partitions. Retention
-    /// explains one in each partition, and a balanced copy has no position to rebuild after a stop.
+    /// Whether a topic counts as purged to which `copied` messages were sent with balanced
+    /// partitions. Retention can explain one missing message in each partition. The test is
+    /// lenient, because a balanced copy has no position that an operator could rebuild after a
+    /// stop.
     pub fn explains_balanced(&self, copied: u64, has_retention: bool) -> bool {
         let expired = |partitions| if has_retention { u64::from(partitions) } else { 0 };
         self.empty_partitions.is_some_and(|partitions| copied > expired(partitions))

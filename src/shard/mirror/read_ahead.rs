@@ -1,19 +1,20 @@
-//! Reads the ranges of one partition's backlog side by side, over the connections of a
-//! [`ReadPool`](super::read_pool::ReadPool), and hands them to the reader in order.
+//! Reads consecutive *ranges* of one partition's backlog at the same time, over the connections of
+//! a [`ReadPool`](super::read_pool::ReadPool), and hands them to the reader in order.
 //!
-//! A range decides nothing. It begins one message early, and counts only if that message equals
-//! the last one that the reader has accepted. Any other range is dropped, and the feed's own poll
-//! reads that part again. Gaps, holes, bad records and other histories are therefore found as
-//! they are without ranges.
+//! Reading ahead only saves time, and never decides anything. A range begins one message early, and
+//! is used only if that message equals the last one that the reader has accepted. Any other range
+//! is dropped, and the feed's own poll reads those offsets again. Gaps, holes, bad records and
+//! other histories are therefore found in the same way as without ranges.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::parts::Parts;
+use super::buffers::FeedBuffers;
+use super::parts::FeedParts;
 use super::read_pool::{ConnectionDemand, ConnectionQuota};
 use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
-use crate::ingest::iggy::Fetched;
+use crate::ingest::iggy::ReadAheadReply;
 use crate::pacing::RANGE_BYTES;
 use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
@@ -23,51 +24,53 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// One message of each range is read twice, so a range of large messages grows to hold the first
-/// number, and is not worth reading below the second.
+/// A range of large messages is enlarged to hold this many, because one message of each range is
+/// read twice.
 const USUAL_COUNT: u64 = 16;
+/// A range of fewer messages is not worth reading.
 const LEAST_COUNT: u32 = 4;
-/// A connection is opened for every so many ranges of backlog, of [`RANGE_BYTES`] or less.
+/// One connection is opened for every this many ranges of backlog, because a login is expensive.
 const RANGES_PER_LOGIN: u64 = 4;
-/// No range is requested for this long after one was useless.
+/// After a range has failed or was unusable, no new one is requested for this long.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-struct Range {
-    /// The offsets that it is expected to add.
+struct RequestedRange {
+    /// The offsets of the new messages that the range should bring.
     offsets: std::ops::Range<u64>,
     asked_at: Millis,
-    /// As booked in the shard's budget.
+    /// The bytes that the shard's budget has booked for the range.
     bytes: u64,
-    state: State,
+    state: RangeState,
 }
 
-impl Range {
+impl RequestedRange {
     fn has_arrived(&self) -> bool {
-        matches!(self.state, State::Arrived(_))
+        matches!(self.state, RangeState::Arrived(_))
     }
 
     fn is_answered_by(&self, reply: Option<Ticket>) -> bool {
-        matches!(self.state, State::InFlight(ticket) if Some(ticket) == reply)
+        matches!(self.state, RangeState::InFlight(ticket) if Some(ticket) == reply)
     }
 }
 
 #[derive(Debug)]
-enum State {
+enum RangeState {
     InFlight(Ticket),
-    Arrived(Box<Fetched>),
+    Arrived(Box<ReadAheadReply>),
 }
 
 /// A range that is about to be requested.
 #[derive(Debug)]
 struct NextRange {
-    /// Its place among the ranges.
+    /// The index at which it will be inserted into [`ReadAhead::ranges`].
     index: usize,
     offsets: std::ops::Range<u64>,
     /// The memory to reserve for it.
     bytes: u64,
+    /// Whether this is a second request for a range that is late.
     is_repeat: bool,
-    /// The bytes that the path allows one request.
+    /// The bytes that pacing allows for one request.
     allowance: u64,
     /// How many ranges of its size have not been requested yet.
     backlog: u64,
@@ -76,69 +79,73 @@ struct NextRange {
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     pub max_connections: MaxConnections,
-    /// In the order of their offsets. A late range is here twice, until one of its replies arrives.
-    ranges: VecDeque<Range>,
+    /// The ranges that are in flight or have arrived, in the order of their offsets. A late range
+    /// that was requested again is here twice, until one of its replies arrives.
+    ranges: VecDeque<RequestedRange>,
     /// Dropped ranges whose replies are still due, with their booked bytes.
     dropped: Vec<(Ticket, u64)>,
     paused_until: Millis,
-    /// The latest attempt to request a range found no room in the budget.
+    /// Whether the latest attempt to request a range found no room in the shard's budget.
     pub lacks_memory: bool,
 }
 
 impl ReadAhead {
-    /// Whether `max_upstream_connections` leaves none for ranges.
+    /// Whether `max_upstream_connections` is too low to leave a connection for reading ahead.
     pub fn is_off(&self) -> bool {
         self.max_connections.0 <= UPSTREAM_CONNECTIONS
     }
 
-    /// Where the first range begins. The feed's own poll ends there.
+    /// The offset at which the first range begins. The feed's own poll must end there.
     pub fn start(&self) -> Option<u64> {
         self.ranges.front().map(|range| range.offsets.start)
     }
 
-    /// The feed leaves the copy phase, which abandons its requests and releases all its memory.
+    /// Forgets all ranges when the feed leaves the copy phase. The feed itself abandons their
+    /// requests and releases their memory.
     pub fn stop(&mut self) {
         *self = ReadAhead { max_connections: self.max_connections, ..ReadAhead::default() };
     }
 
     /// Drops every range.
-    pub fn clear(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) {
+    pub fn clear(&mut self, buffers: &mut FeedBuffers, ctx: &mut Ctx<'_>) {
         while let Some(range) = self.ranges.pop_front() {
-            self.drop_range(parts, ctx, range);
+            self.drop_range(buffers, ctx, range);
         }
     }
 
-    fn drop_range(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, range: Range) {
+    fn drop_range(&mut self, buffers: &mut FeedBuffers, ctx: &mut Ctx<'_>, range: RequestedRange) {
         match range.state {
-            State::InFlight(ticket) => self.dropped.push((ticket, range.bytes)),
-            State::Arrived(_) => ctx.budget.release_ahead(&mut parts.buffers.polls, range.bytes),
+            RangeState::InFlight(ticket) => self.dropped.push((ticket, range.bytes)),
+            RangeState::Arrived(_) => ctx.budget.release_ahead(&mut buffers.polls, range.bytes),
         }
     }
 
-    /// Hands the range at the cursor to the writer. Returns false if none has arrived.
-    pub fn join(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> bool {
-        let (now, cursor) = (ctx.now.mono, parts.reader.cursor());
+    /// Passes the range at the reader's cursor to the writer, or drops it if it does not continue
+    /// the log. Returns false if no such range has arrived.
+    pub fn join(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> bool {
+        let (now, cursor) = (ctx.now.mono, parts.upstream.reader().cursor());
         while let Some(passed) = self.ranges.pop_front_if(|range| range.offsets.end <= cursor) {
-            self.drop_range(parts, ctx, passed);
+            self.drop_range(&mut parts.buffers, ctx, passed);
         }
-        let is_due = |it: &mut Range| it.offsets.start <= cursor && it.has_arrived();
-        let Some(Range { state: State::Arrived(fetched), bytes, .. }) =
+        let is_due =
+            |range: &mut RequestedRange| range.offsets.start <= cursor && range.has_arrived();
+        let Some(RequestedRange { state: RangeState::Arrived(fetched), bytes, .. }) =
             self.ranges.pop_front_if(is_due)
         else {
             return false;
         };
-        let Some(run) = parts.reader.join(*fetched) else {
+        let Some(run) = parts.upstream.reader_mut().join(*fetched) else {
             ctx.budget.release_ahead(&mut parts.buffers.polls, bytes);
             self.paused_until = now + PAUSE;
             return true;
         };
         ctx.budget.joined(&mut parts.buffers.polls, bytes, run.next_offset());
-        if parts.writer.is_empty() {
-            parts.health.moved(now);
+        if parts.destination.writer().is_empty() {
+            parts.health.record_progress(now);
         }
-        parts.writer.push(run);
-        if parts.reach_primary(parts.up) {
-            parts.report(ctx, reason::RUNNING, "");
+        parts.destination.writer_mut().push(run);
+        if parts.handle_primary_reply(parts.upstream.conn()) {
+            parts.set_status(ctx, reason::RUNNING, "");
         }
         ctx.wake(Some(now));
         true
@@ -146,7 +153,7 @@ impl ReadAhead {
 
     /// Requests the late ranges again and then the next ones, as far as the path, the connections
     /// and the memory allow. Returns whether the feed reads over several connections.
-    pub fn request(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> bool {
+    pub fn request(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> bool {
         self.lacks_memory = false;
         if !self.may_request(parts, ctx) {
             return false;
@@ -159,31 +166,34 @@ impl ReadAhead {
             let is_full = ctx.conns.paths.is_full(path);
             let Some(next) = self.next_range(parts, allowance, is_full) else { break };
             let most = self.max_connections.0;
-            let quota =
-                *quota.get_or_insert_with(|| ctx.read_pool.quota(now, parts.id, connections, most));
+            let quota = *quota.get_or_insert_with(|| {
+                ctx.read_pool.quota(now, parts.config.id, connections, most)
+            });
             if quota.pooled == 0 || !self.request_range(parts, ctx, next, quota) {
                 break;
             }
         }
-        let has_pool = || ctx.conns.pooled(&parts.plan.key).any(|conn| ctx.conns.is_up(conn));
+        let has_pool =
+            || ctx.conns.pooled(&parts.config.plan.key).any(|conn| ctx.conns.is_up(conn));
         quota.is_none_or(|quota| quota.pooled > 0) && has_pool()
     }
 
-    /// The first late range, or else the next one of the backlog. On a full path every range is
-    /// late, and a second request would only take the place of a first.
-    fn next_range(&self, parts: &Parts, allowance: u64, is_full: bool) -> Option<NextRange> {
-        let most = parts.reader.count_within(allowance, is_full);
+    /// Chooses the range to request: the first late one, or else the next one of the backlog. On a
+    /// full path no range is requested twice, because all are late and the second request would
+    /// only displace another.
+    fn next_range(&self, parts: &FeedParts, allowance: u64, is_full: bool) -> Option<NextRange> {
+        let most = parts.upstream.reader().count_within(allowance, is_full);
         if most < USUAL_COUNT / 2 {
-            // The repeated message would take too much of a link that allows so little.
+            // With so few messages in a range, the repeated one would waste too much of the link.
             return None;
         }
-        let (count, bytes) = parts.reader.range_size(range_bytes(parts), most);
+        let (count, bytes) = parts.upstream.reader().range_size(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
-        let start = last.max(parts.reader.asked_until());
-        let backlog = parts.reader.end().saturating_sub(start) / u64::from(count);
+        let start = last.max(parts.upstream.reader().asked_until());
+        let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
         if let Some(late) = first_late(arrivals).filter(|_| !is_full) {
-            let Range { offsets, bytes, .. } = &self.ranges[late];
+            let RequestedRange { offsets, bytes, .. } = &self.ranges[late];
             let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
             return Some(NextRange { index, offsets, bytes, is_repeat: true, allowance, backlog });
         }
@@ -198,17 +208,18 @@ impl ReadAhead {
         })
     }
 
-    /// Returns false if the range has to wait.
+    /// Requests one range. Returns false if it has to wait for memory, for pacing or for a
+    /// connection.
     fn request_range(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         next: NextRange,
         quota: ConnectionQuota,
     ) -> bool {
         let NextRange { index, offsets, bytes, is_repeat, allowance, backlog } = next;
         let now = ctx.now.mono;
-        if !is_repeat && !self.has_place(quota.per_feed) {
+        if !is_repeat && !self.has_room_for_range(quota.per_feed) {
             ctx.read_pool.handle_shortage(now, quota);
             return false;
         }
@@ -216,52 +227,54 @@ impl ReadAhead {
         let room = if is_repeat { bytes } else { 2 * bytes };
         self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
         let count = offsets.end - offsets.start + 1;
-        let expected = count.saturating_mul(parts.reader.likely_message_size());
+        let expected = count.saturating_mul(parts.upstream.reader().likely_message_size());
         let path = parts.path_for(ctx, Purpose::Poll);
-        if self.lacks_memory || !ctx.conns.paths.admit(path, parts.id, expected) {
+        if self.lacks_memory || !ctx.conns.paths.admit(path, parts.config.id, expected) {
             return false;
         }
-        let (feed, source, cluster) = (parts.id, &parts.plan.key, &parts.plan.from);
+        let (feed, source, cluster) =
+            (parts.config.id, &parts.config.plan.key, &parts.config.plan.from);
         let demand = ConnectionDemand {
             options: ConnOptions { feed, source, side: Side::Upstream, cluster, node: None },
             backoff: &parts.backoff,
-            own: parts.up,
+            own: parts.upstream.conn(),
             quota,
-            worth: usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(usize::MAX),
+            worthwhile_logins: usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(usize::MAX),
         };
         let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else {
             ctx.read_pool.handle_shortage(now, quota);
             return false;
         };
         ctx.budget.reserve_ahead(&mut parts.buffers.polls, bytes);
-        let name = parts.topic.upstream.clone();
+        let name = parts.config.topic.upstream.clone();
         let poll = Request::Poll {
             stream: name.stream,
             topic: name.topic,
-            partition: parts.partition,
+            partition: parts.config.partition,
             from: PollFrom::Offset(offsets.start - 1),
             count: u32::try_from(count).unwrap_or(u32::MAX),
         };
         parts.prepare_poll(ctx, conn, expected);
         parts.request_range(ctx, conn, poll, bytes);
         parts.begin_transfer(ctx, path, expected, allowance);
-        let state = State::InFlight(parts.latest_ticket());
-        self.ranges.insert(index, Range { offsets, asked_at: now, bytes, state });
+        let state = RangeState::InFlight(parts.latest_ticket());
+        self.ranges.insert(index, RequestedRange { offsets, asked_at: now, bytes, state });
         true
     }
 
-    /// Ranges that have arrived wait for a slow one, while its neighbours read on.
-    fn has_place(&self, share: usize) -> bool {
-        let in_flight = self.ranges.iter().filter(|it| !it.has_arrived()).count();
+    /// Whether another range may be requested, if `share` ranges may be in flight. As many again
+    /// may have arrived, so that the other connections keep reading while one range is slow.
+    fn has_room_for_range(&self, share: usize) -> bool {
+        let in_flight = self.ranges.iter().filter(|range| !range.has_arrived()).count();
         in_flight < share && self.ranges.len() < 2 * share
     }
 
-    fn may_request(&self, parts: &Parts, ctx: &Ctx<'_>) -> bool {
+    fn may_request(&self, parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
         let is_far = parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
         is_far
-            && !ctx.conns.slot(parts.up).is_near
+            && !ctx.conns.slot(parts.upstream.conn()).is_near
             && !self.is_off()
-            && parts.reader.range_size(range_bytes(parts), u64::MAX).0 >= LEAST_COUNT
+            && parts.upstream.reader().range_size(range_bytes(parts), u64::MAX).0 >= LEAST_COUNT
             && ctx.now.mono >= self.paused_until
     }
 
@@ -272,10 +285,11 @@ impl ReadAhead {
             || self.ranges.iter().any(|range| range.is_answered_by(answered))
     }
 
-    /// Takes the reply to a range. After a failure, the feed's own poll meets and reports it.
+    /// Handles the reply to a range. A failed range is dropped silently: the feed's own poll reads
+    /// the same offsets, and reports the failure if it recurs.
     pub fn handle_reply(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
         reply: Result<Reply, Failure>,
@@ -289,14 +303,19 @@ impl ReadAhead {
         if let Some(index) = self.dropped.iter().position(|(ticket, _)| Some(*ticket) == answered) {
             return ctx.budget.release_ahead(polls, self.dropped.swap_remove(index).1);
         }
-        let is_answered = |range: &Range| range.is_answered_by(answered);
+        let is_answered = |range: &RequestedRange| range.is_answered_by(answered);
         let index = self.ranges.iter().position(is_answered).expect("a reply has a request");
         let range = &mut self.ranges[index];
         let arrived = match reply {
-            Ok(Reply::Polled(polled)) if polled.partition == parts.partition => {
+            Ok(Reply::Polled(polled)) if polled.partition == parts.config.partition => {
                 let (time, bytes) = (range.asked_at..ctx.now.mono, polled.body_len());
-                let fetched = Fetched::new(&parts.reader, time, polled, ctx.reply_scan.take());
-                fetched.map(|it| (range.bytes.min(bytes + it.overhead()), it))
+                let fetched = ReadAheadReply::new(
+                    parts.upstream.reader(),
+                    time,
+                    polled,
+                    ctx.reply_scan.take(),
+                );
+                fetched.map(|fetched| (range.bytes.min(bytes + fetched.overhead()), fetched))
             }
             _ => None,
         };
@@ -308,33 +327,38 @@ impl ReadAhead {
         };
         ctx.budget.release_ahead(polls, range.bytes - bytes);
         ctx.read_pool.handle_reply(conn, ctx.now.mono.since(range.asked_at));
-        (range.bytes, range.state) = (bytes, State::Arrived(Box::new(fetched)));
+        range.bytes = bytes;
+        range.state = RangeState::Arrived(Box::new(fetched));
         let offsets = range.offsets.clone();
-        let repeated = self.ranges.iter().position(|it| it.offsets == offsets && !it.has_arrived());
+        let repeated =
+            self.ranges.iter().position(|other| other.offsets == offsets && !other.has_arrived());
         if let Some(range) = repeated.and_then(|index| self.ranges.remove(index)) {
-            self.drop_range(parts, ctx, range);
+            self.drop_range(&mut parts.buffers, ctx, range);
         }
     }
 }
 
-/// The size of a range on a path that allows any size.
-pub(super) fn range_bytes(parts: &Parts) -> u64 {
-    let wanted = RANGE_BYTES.max(parts.reader.message_size().saturating_mul(USUAL_COUNT));
-    wanted.min(parts.plan.max_batch_bytes.into())
+/// The bytes of a range, before pacing limits them.
+pub(super) fn range_bytes(parts: &FeedParts) -> u64 {
+    let wanted =
+        RANGE_BYTES.max(parts.upstream.reader().message_size().saturating_mul(USUAL_COUNT));
+    wanted.min(parts.config.plan.max_batch_bytes.into())
 }
 
 /// The index of the first range that is worth a second request, given each range's start and
 /// whether it has arrived. A loss can leave one connection a hundred times slower than the others,
 /// and all of them would wait for it.
 fn first_late(ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone) -> Option<usize> {
-    let (count, mut arrived_after) = (ranges.len(), ranges.clone().filter(|it| it.1).count());
+    let (count, mut arrived_after) =
+        (ranges.len(), ranges.clone().filter(|(_, has_arrived)| *has_arrived).count());
     for (index, (start, has_arrived)) in ranges.clone().enumerate() {
-        // If the first range has arrived, the feed waits for the destination.
+        // If the first range has arrived, the destination is the limit, and a second request would
+        // not help.
         if (index == 0 && has_arrived) || arrived_after * 3 < count {
             break;
         } else if has_arrived {
             arrived_after -= 1;
-        } else if ranges.clone().filter(|it| it.0 == start).count() == 1 {
+        } else if ranges.clone().filter(|(other, _)| *other == start).count() == 1 {
             return Some(index);
         }
     }
@@ -349,7 +373,9 @@ mod tests {
     fn a_range_is_requested_twice_when_a_third_of_the_ranges_have_overtaken_it() {
         // A letter names a range, and a capital one has arrived.
         let late = |text: &str| {
-            first_late(text.bytes().map(|it| (it.to_ascii_lowercase().into(), it < b'a')))
+            first_late(
+                text.bytes().map(|letter| (letter.to_ascii_lowercase().into(), letter < b'a')),
+            )
         };
         assert_eq!(["aBCdef", "aabCDE", "aaBcDEF"].map(late), [Some(0), Some(2), Some(3)]);
         for text in ["", "abc", "aBcdef", "AbCDEF", "aaBCDE", "aaBCDef"] {

@@ -1,9 +1,9 @@
-//! The further upstream connections of one mirror on one shard, over which its feeds read ahead.
+//! The additional upstream connections of one mirror on one shard, over which its feeds read ahead.
 //!
-//! One TCP connection cannot fill a long path: it is idle while a poll is on its way, and its
-//! window and each loss limit it. [`crate::pacing`] says how many connections the path needs. The
-//! pool opens those that the feeds' own do not provide, when a feed finds none free, and closes a
-//! connection that has been unused for [`KEPT_FOR`].
+//! One TCP connection cannot use the bandwidth to a distant server: it is idle while a poll is on
+//! its way, and its window and packet loss limit it. [`crate::pacing`] says how many connections
+//! are needed. When a feed finds no free one, the pool opens as many as are missing beside the
+//! feeds' own. It closes a connection that has been unused for [`KEPT_FOR`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::shard::event::ConnId;
 use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
-/// A feed counts as reading a backlog, and a shortage of connections is remembered, for this long.
+/// How long the pool remembers that a feed had a backlog, or that connections were short.
 const RECENT: Duration = Duration::from_secs(2);
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// How the connections that the path needs are divided.
+/// How the connections to upstream are divided between the pool and the feeds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionQuota {
     /// How many connections the pool may have, besides those of the feeds.
@@ -33,11 +33,12 @@ pub(super) struct ConnectionQuota {
 pub(super) struct ConnectionDemand<'a> {
     pub options: ConnOptions<'a>,
     pub backoff: &'a Backoff,
-    /// The feed's own connection, which carries ranges too.
+    /// The feed's own upstream connection, which can also be used for a range when it is free.
     pub own: ConnId,
     pub quota: ConnectionQuota,
-    /// How many connections the feed's backlog is worth a login for.
-    pub worth: usize,
+    /// The most connections that are worth opening for the feed's backlog, since each costs a
+    /// login.
+    pub worthwhile_logins: usize,
 }
 
 #[derive(Debug, Default)]
@@ -45,16 +46,18 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
-    /// How long each free connection took for its latest range, if that range was still wanted.
+    /// For each free connection, how long its latest range took. A range that had been dropped is
+    /// not measured.
     times: BTreeMap<ConnId, Duration>,
-    /// Until this time, the newest connections have not run long enough to show their gain.
+    /// Until this time, new connections are too recent for pacing to measure whether they help.
     growing_until: Millis,
+    /// Until this time, status names `max_upstream_connections` as the limit.
     capped_until: Millis,
 }
 
 impl ReadPool {
-    /// Notes that `feed` has a backlog, and divides the `needed` connections. `most` is the
-    /// source's `max_upstream_connections`.
+    /// Records that `feed` has a backlog, and divides the `needed` connections among the feeds that
+    /// have one. `most` is the source's `max_upstream_connections`.
     pub(super) fn quota(
         &mut self,
         now: Millis,
@@ -74,15 +77,15 @@ impl ReadPool {
         ConnectionQuota { pooled, per_feed, is_capped: wanted > pooled }
     }
 
-    /// The fastest connection without a request. If there is none, more are opened for a later
-    /// call.
+    /// Returns the fastest connection that has no request in flight. If there is none, opens more
+    /// for a later call.
     pub(super) fn take(
         &mut self,
         now: Millis,
         conns: &mut Conns,
         demand: ConnectionDemand<'_>,
     ) -> Option<ConnId> {
-        let ConnectionDemand { options, backoff, own, quota, worth } = demand;
+        let ConnectionDemand { options, backoff, own, quota, worthwhile_logins } = demand;
         let pooled: Vec<ConnId> = conns.pooled(options.source).take(quota.pooled).collect();
         let is_free = |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).in_flight == 0;
         let free = pooled.iter().copied().chain([own]).filter(is_free);
@@ -94,7 +97,7 @@ impl ReadPool {
             return Some(conn);
         }
         let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
-        for _ in 0..worth.saturating_sub(dialling).min(quota.pooled - pooled.len()) {
+        for _ in 0..worthwhile_logins.saturating_sub(dialling).min(quota.pooled - pooled.len()) {
             conns.open_pooled(options, now, backoff.clone(), now + KEPT_FOR);
         }
         if dialling > 0 {
@@ -103,7 +106,7 @@ impl ReadPool {
         None
     }
 
-    /// A feed has used all the connections of its quota.
+    /// Records that a feed could read more, but has used all the connections of its quota.
     pub(super) fn handle_shortage(&mut self, now: Millis, quota: ConnectionQuota) {
         if quota.is_capped {
             self.capped_until = now + RECENT;

@@ -1,26 +1,32 @@
-//! Resume determines a feed's position, so that it can send safely.
+//! Resume finds the position from which a feed can send without losing or repeating a message. It
+//! runs at every start, and after every failure that leaves the destination's end in doubt.
 //!
 //! ```text
 //! Identifying ─▶ Searching ─▶ read the end ─┬─ no position ─▶ Locating ──┬─▶ resumed
 //!                                           └─ a position ──▶ Comparing ─┘
 //! ```
 //!
-//! The destination's log is authoritative: its end offset, translated by the saved deltas, gives
-//! the upstream position. An end below the known one is accepted only if it persists, because a
-//! starting server answers as if it were empty.
+//! The destination's log is authoritative: its end offset, translated by the saved offset map,
+//! gives the upstream position. An end that is lower than expected is accepted only if it lasts,
+//! because a server that is starting answers as if it were empty.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use super::compare::{COMPARE_BYTES, Comparison, Verdict, last_len};
-use super::history::{Reset, check_upstream, older_topic};
-use super::leader_discovery::{self, Search};
-use super::locate::{Located, StartSearch};
-use super::lookups::Lookup;
-use super::parts::{Flow, Parts, Transition, describe_failure, fail_with_cause, hold};
+use super::checkpoint::MirrorCheckpoint;
+use super::compare::{COMPARE_BYTES, Comparison, ComparisonOutcome, last_message_len};
+use super::history::{NewCopyCause, check_upstream, describe_older_topic};
+use super::leader_discovery::{self, LeaderSearch};
+use super::locate::{CopyStart, StartSearch, StartStep};
+use super::lookups::SharedLookup;
+use super::parts::{
+    FeedParts, Flow, PartitionQuery, Transition, describe_failure, fail_with_cause, recheck,
+    retry_later,
+};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::stop::{OpenStop, divergence_reason, with_loss};
-use super::tail::{Expected, Hole, Tail, TailSearch};
+use super::tail::{ExpectedTail, Hole, Tail, TailSearch, TailStep};
 use crate::config::OnDestinationLost;
 use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError};
 use crate::sabotage::{self, Sabotage};
@@ -35,14 +41,15 @@ use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
 #[derive(Debug, Default)]
-enum Step {
+enum ResumeStep {
     #[default]
     Idle,
-    /// Both topics are being looked up. Upstream is judged first, because a destination looks lost
-    /// when `from` and `to` were swapped. This holds the destination's reply if that came earlier.
-    Identifying(Option<Arc<Lookup>>),
+    /// Both topics are being looked up. Upstream's reply is checked first, because the destination
+    /// would wrongly look lost if `from` and `to` were swapped. The destination's reply waits here
+    /// if it arrives first.
+    Identifying(Option<Arc<SharedLookup>>),
     IdentifyingDestination,
-    Searching(Search),
+    Searching(LeaderSearch),
     ReadingTail(TailSearch),
     Locating(StartSearch),
     Comparing(Comparison),
@@ -51,29 +58,33 @@ enum Step {
 /// The current step, and what earlier attempts have seen of the destination.
 #[derive(Debug, Default)]
 pub(super) struct Resume {
-    step: Step,
+    step: ResumeStep,
     /// The destination topic's creation time at the latest lookup, in microseconds.
     created_at: u64,
     /// The destination partition's message count at the latest lookup.
     messages: u64,
-    /// By the same lookup, retention can have removed the last copy.
+    /// Whether retention can have removed the last copied message, according to the latest lookup.
     has_retention: bool,
-    /// How many messages a lost destination has received since the loss.
-    strays: u64,
+    /// The number of messages that were appended to the destination after it lost its content.
+    stray_messages: u64,
+    /// Since when lookups have not found the destination topic.
     absent_since: Option<Millis>,
-    /// Since when the destination ends below what it acked, and at which offset.
-    short_end: Option<(Millis, u64)>,
-    /// The sides differed once. New connections must show the same before the feed acts on it.
+    /// While the destination ends below what it has acked: since when, and at which offset.
+    low_end: Option<(Millis, u64)>,
+    /// Whether the previous attempt found a difference between the two logs. The feed acts on a
+    /// difference only if new connections show it again.
     has_differed: bool,
-    /// A message to compare did not fit the reserve.
+    /// Whether a reply exceeded the memory for queries, so that the next attempt needs the oversize
+    /// permit.
     has_large_message: bool,
-    /// See [`Transition::Diverged`].
-    divergence: Option<String>,
-    /// See [`Transition::Skipped`].
-    pub skipped: Option<String>,
-    /// A resume has finished since the feed was loaded.
+    /// The detail of a [`Transition::DestinationBehind`] that this resume has to explain.
+    behind_detail: Option<String>,
+    /// The detail of a [`Transition::DestinationAhead`] that this resume has to explain.
+    pub ahead_detail: Option<String>,
+    /// Whether any resume has finished since the feed was loaded. Only then does the position
+    /// include every ack.
     has_finished: bool,
-    /// The latest stop, until a resume has finished.
+    /// The stop that a resume must disprove before the feed may copy again.
     pub stop: Option<OpenStop>,
     pub purge: PurgeDetector,
 }
@@ -87,32 +98,36 @@ impl Resume {
         self.created_at
     }
 
-    pub fn needs_slot(&self, parts: &Parts) -> bool {
-        self.has_large_message || last_len(&parts.ledger) > COMPARE_BYTES
+    pub fn needs_permit(&self, parts: &FeedParts) -> bool {
+        self.has_large_message || last_message_len(&parts.checkpoint) > COMPARE_BYTES
     }
 
     pub fn awaits_roster(&self) -> bool {
-        matches!(self.step, Step::Searching(Search::AwaitingRoster))
+        matches!(self.step, ResumeStep::Searching(LeaderSearch::AwaitingRoster))
     }
 
-    pub fn set_divergence(&mut self, detail: String) {
-        self.divergence = Some(detail);
+    pub fn set_behind_detail(&mut self, detail: String) {
+        self.behind_detail = Some(detail);
     }
 
-    /// The operator restarts the source.
+    /// Handles the operator's `restart` command, after which the logs are examined afresh.
     pub fn handle_restart(&mut self) {
         self.stop.iter_mut().for_each(|stop| stop.is_restarted = true);
-        (self.divergence, self.skipped, self.has_differed) = (None, None, false);
+        self.behind_detail = None;
+        self.ahead_detail = None;
+        self.has_differed = false;
     }
 
-    /// The destination was out of sight, so the grace periods start again.
-    pub fn forget_lag(&mut self) {
-        (self.short_end, self.absent_since) = (None, None);
+    /// Restarts the grace periods, because the feed could not see the destination for a while.
+    pub fn restart_grace_periods(&mut self) {
+        self.low_end = None;
+        self.absent_since = None;
     }
 
-    /// The feed has been ready to resume since `asked_at`.
-    pub fn begin(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, asked_at: Millis) -> Flow {
-        self.step = Step::Identifying(None);
+    /// Starts a resume by looking up both topics. It may use other feeds' lookups that were
+    /// requested after `asked_at`, the time since which this feed has been ready.
+    pub fn begin(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, asked_at: Millis) -> Flow {
+        self.step = ResumeStep::Identifying(None);
         parts.request_roster(ctx, Purpose::UpstreamRoster);
         parts.request_roster(ctx, Purpose::Roster);
         for purpose in [Purpose::UpstreamTopic, Purpose::DownstreamTopic] {
@@ -120,39 +135,42 @@ impl Resume {
                 self.handle_lookup(parts, ctx, purpose, lookup)?;
             }
         }
-        Ok(())
+        Continue(())
     }
 
     pub fn handle_lookup(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         purpose: Purpose,
-        lookup: Arc<Lookup>,
+        lookup: Arc<SharedLookup>,
     ) -> Flow {
         if purpose == Purpose::UpstreamTopic {
             check_upstream(parts, ctx, lookup.info.as_ref())?;
-            let step = std::mem::replace(&mut self.step, Step::IdentifyingDestination);
-            let Step::Identifying(Some(early)) = step else { return Ok(()) };
+            let step = std::mem::replace(&mut self.step, ResumeStep::IdentifyingDestination);
+            let ResumeStep::Identifying(Some(early)) = step else { return Continue(()) };
             return self.handle_destination(parts, ctx, &early);
         }
-        let Step::Identifying(early) = &mut self.step else {
+        let ResumeStep::Identifying(early) = &mut self.step else {
             return self.handle_destination(parts, ctx, &lookup);
         };
         *early = Some(lookup);
-        Ok(())
+        Continue(())
     }
 
-    /// Continues a search that waits for a roster or for connections.
-    pub fn turn(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+    /// Continues the search for the leader, which may be waiting for the list of nodes or for
+    /// connections to them.
+    pub fn turn(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
         let search = match std::mem::take(&mut self.step) {
-            Step::Searching(Search::AwaitingRoster) if ctx.conns.nodes(parts.down()).is_some() => {
+            ResumeStep::Searching(LeaderSearch::AwaitingRoster)
+                if ctx.conns.nodes(parts.destination.conn()).is_some() =>
+            {
                 leader_discovery::begin(parts, ctx)?
             }
-            Step::Searching(Search::AwaitingVotes(read)) => read.advance(parts, ctx)?,
+            ResumeStep::Searching(LeaderSearch::AwaitingVotes(read)) => read.advance(parts, ctx)?,
             step => {
                 self.step = step;
-                return Ok(());
+                return Continue(());
             }
         };
         self.search(parts, ctx, search)
@@ -160,116 +178,157 @@ impl Resume {
 
     pub fn handle_reply(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
-        (conn, purpose): (ConnId, Purpose),
+        conn: ConnId,
+        purpose: Purpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
         match (purpose, &reply, &mut self.step) {
-            (Purpose::Primary, Ok(Reply::Primary(node)), _) => {
-                let search = leader_discovery::handle_primary(parts, ctx, node)?;
-                self.search(parts, ctx, search)
-            }
-            (Purpose::Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
-                let detail = "the destination partition has no primary at the moment (58)";
-                parts.recheck(ctx, reason::NOT_ACCEPTED, detail.into())
-            }
-            (Purpose::Primary, &Err(Failure::Refused(code)), _)
-                if (ServerError { code }).is_unsupported() =>
-            {
-                ctx.conns.no_primaries(parts.down());
-                let search = leader_discovery::read_ends(parts, ctx)?;
-                self.search(parts, ctx, search)
-            }
-            (Purpose::Vote, _, Step::Searching(Search::AwaitingVotes(read))) => {
+            (Purpose::Primary, ..) => self.handle_primary(parts, ctx, &reply),
+            (Purpose::Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
                 read.handle_reply(parts, ctx, conn, &reply);
                 self.turn(parts, ctx)
             }
-            (Purpose::Tail, Ok(Reply::Polled(polled)), Step::Searching(Search::Here(highest))) => {
+            (
+                Purpose::Tail,
+                Ok(Reply::Polled(polled)),
+                ResumeStep::Searching(LeaderSearch::Here(highest)),
+            ) => {
                 let highest = highest.take();
                 self.handle_last(parts, ctx, polled, highest)
             }
-            (Purpose::Tail, Ok(Reply::Polled(polled)), Step::ReadingTail(search)) => {
+            (Purpose::Tail, Ok(Reply::Polled(polled)), ResumeStep::ReadingTail(search)) => {
                 search.handle_reply(polled)?;
-                search.advance(parts, ctx).map_or(Ok(()), |tail| self.handle_tail(parts, ctx, tail))
+                let step = search.advance(&parts.checkpoint);
+                self.follow_tail(parts, ctx, step)
             }
-            (Purpose::Locate, Ok(Reply::Polled(polled)), Step::Locating(search)) => {
-                let Some(start) = search.handle_reply(parts, ctx, polled)? else { return Ok(()) };
+            (Purpose::Locate, Ok(Reply::Polled(polled)), ResumeStep::Locating(search)) => {
                 let end = search.end;
-                self.start_copy(parts, ctx, start, end)
+                match search.handle_reply(parts.upstream.history_mut(), ctx, polled)? {
+                    StartStep::Poll(from) => {
+                        parts.query(ctx, PartitionQuery::one(Purpose::Locate, from))
+                    }
+                    StartStep::Found(start) => self.start_copy(parts, ctx, start, end)?,
+                }
+                Continue(())
             }
-            (_, Ok(Reply::Polled(it)), Step::Comparing(_)) if parts.is_cut(it)? => self.narrow(),
+            (_, Ok(Reply::Polled(polled)), ResumeStep::Comparing(_))
+                if parts.is_truncated(polled)? =>
+            {
+                self.retry_with_last_message()
+            }
             (
                 Purpose::CompareDownstream | Purpose::CompareUpstream | Purpose::CompareSaved,
                 Ok(Reply::Polled(polled)),
-                Step::Comparing(comparison),
+                ResumeStep::Comparing(comparison),
             ) => {
-                let verdict = comparison.handle_reply(parts, ctx, purpose, polled)?;
-                self.conclude(parts, ctx, verdict)
+                let history = parts.upstream.history_mut();
+                let checkpoint = &mut parts.checkpoint;
+                let outcome = comparison.handle_reply(checkpoint, history, ctx, purpose, polled)?;
+                self.handle_comparison(parts, ctx, outcome)
             }
             (_, Err(failure), _) => self.handle_failure(parts, purpose, failure),
-            (_, Ok(_), _) => {
-                let failure = Failure::Malformed("unexpected reply type".into());
-                self.handle_failure(parts, purpose, &failure)
-            }
+            (_, Ok(_), _) => self.handle_unexpected(parts, purpose),
         }
     }
 
-    /// A request has failed. If that ends the connection, the loss restarts resume.
-    pub fn handle_failure(&mut self, parts: &mut Parts, purpose: Purpose, why: &Failure) -> Flow {
+    /// Handles the reply to the question which node is the primary of the destination partition.
+    fn handle_primary(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        reply: &Result<Reply, Failure>,
+    ) -> Flow {
+        let search = match reply {
+            Ok(Reply::Primary(node)) => leader_discovery::handle_primary(parts, ctx, node)?,
+            Err(Failure::Refused(ServerError::NOT_ACCEPTED)) => {
+                let detail = "the destination partition has no primary at the moment (58)";
+                return recheck(reason::NOT_ACCEPTED, detail.into());
+            }
+            &Err(Failure::Refused(code)) if (ServerError { code }).is_unsupported() => {
+                ctx.conns.no_primaries(parts.destination.conn());
+                leader_discovery::read_ends(parts, ctx)?
+            }
+            Err(failure) => return self.handle_failure(parts, Purpose::Primary, failure),
+            Ok(_) => return self.handle_unexpected(parts, Purpose::Primary),
+        };
+        self.search(parts, ctx, search)
+    }
+
+    fn handle_unexpected(&mut self, parts: &mut FeedParts, purpose: Purpose) -> Flow {
+        let failure = Failure::Malformed("unexpected reply type".into());
+        self.handle_failure(parts, purpose, &failure)
+    }
+
+    /// Handles a failed request. A failure that also ends the connection needs no transition here,
+    /// because the lost connection restarts the resume.
+    pub fn handle_failure(
+        &mut self,
+        parts: &mut FeedParts,
+        purpose: Purpose,
+        why: &Failure,
+    ) -> Flow {
         let (conn, detail) = (parts.conn_for(purpose), describe_failure(purpose, why));
-        let waiting =
-            if conn == parts.up { reason::WAITING_UPSTREAM } else { reason::WAITING_DESTINATION };
+        let waiting = if conn == parts.upstream.conn() {
+            reason::WAITING_UPSTREAM
+        } else {
+            reason::WAITING_DESTINATION
+        };
         match why {
             Failure::TooLarge { size }
                 if matches!(purpose, Purpose::UpstreamTopic | Purpose::DownstreamTopic) =>
             {
-                parts.ledger.error(format!(
+                parts.checkpoint.record_error(format!(
                     "the topic's description has {size} bytes, expected at most {TOPIC_REPLY}: \
                      a mirrored topic may have {MAX_PARTITIONS} partitions"
                 ));
-                Ok(())
+                Continue(())
             }
             Failure::TooLarge { .. } | Failure::Lost => {
                 self.has_large_message |= matches!(why, Failure::TooLarge { .. });
-                parts.ledger.error(detail);
-                Ok(())
+                parts.checkpoint.record_error(detail);
+                Continue(())
             }
             Failure::Refused(ServerError::UNAUTHORIZED) => {
-                hold(reason::UNAUTHORIZED, parts.denied_read(conn))
+                retry_later(reason::UNAUTHORIZED, parts.describe_denied_read(conn))
             }
             &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
-                Err(Transition::Relogin(conn, waiting, detail))
+                Break(Transition::Relogin(conn, waiting, detail))
             }
-            Failure::Refused(_) => hold(waiting, detail),
-            Failure::TimedOut | Failure::Malformed(_) => hold(reason::RESUMING, detail),
+            Failure::Refused(_) => retry_later(waiting, detail),
+            Failure::TimedOut | Failure::Malformed(_) => retry_later(reason::RESUMING, detail),
         }
     }
 
+    /// Checks that a lookup shows the destination topic that the feed has copied to.
     fn handle_destination(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
-        lookup: &Lookup,
+        lookup: &SharedLookup,
     ) -> Flow {
-        let (name, info) = (parts.topic.downstream.clone(), lookup.info.as_ref());
-        parts.leader.check_node(ctx, &mut parts.ledger, &name, info)?;
-        let saved = parts.ledger.entry().downstream_created_at;
+        let (name, info) = (parts.config.topic.downstream.clone(), lookup.info.as_ref());
+        parts.destination.leader_mut().check_node(ctx, &mut parts.checkpoint, &name, info)?;
+        let saved = parts.checkpoint.entry().downstream_created_at;
         let newest = saved.max(self.created_at);
         let Some(info) = info else { return self.handle_absence(parts, ctx, newest) };
         let seen = info.created_at;
-        if seen < newest && ctx.conns.nodes(parts.down()).is_none_or(Nodes::are_several) {
-            let node = ctx.conns.slot(parts.down()).address();
-            let detail = older_topic("destination", &name, seen, newest);
+        if seen < newest && ctx.conns.nodes(parts.destination.conn()).is_none_or(Nodes::are_several)
+        {
+            let node = ctx.conns.slot(parts.destination.conn()).address();
+            let detail = describe_older_topic("destination", &name, seen, newest);
             let detail = format!("{detail}; {node} is one of several nodes and may lag");
-            return hold(reason::DESTINATION_NOT_READY, detail);
+            return retry_later(reason::DESTINATION_NOT_READY, detail);
         }
-        (self.created_at, self.absent_since) = (seen, None);
-        let is_refill = |parts: &Parts| parts.history.reset == Some(Reset::Refill);
+        self.created_at = seen;
+        self.absent_since = None;
+        let is_refill =
+            |parts: &FeedParts| parts.upstream.history().new_copy == Some(NewCopyCause::Refill);
         if seen == saved && is_refill(parts) {
             // The topic was unavailable, not lost.
-            parts.history.reset = None;
-        } else if seen != saved && !is_refill(parts) && parts.ledger.started().is_some() {
+            parts.upstream.history_mut().new_copy = None;
+        } else if seen != saved && !is_refill(parts) && parts.checkpoint.started_entry().is_some() {
             let detail = format!(
                 "destination topic {name} was created at {}, messages were copied to the \
                  one created at {}",
@@ -278,322 +337,425 @@ impl Resume {
             );
             destination_lost(parts, detail)?;
         }
-        // Only a new destination topic resolves a divergence. A new upstream history does not.
-        if let Some(detail) = self.divergence.take().filter(|_| !is_refill(parts)) {
+        // An ack below the expected offset is harmless only if the destination topic was replaced.
+        // A replaced upstream topic does not explain it.
+        if let Some(detail) = self.behind_detail.take().filter(|_| !is_refill(parts)) {
             return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
         }
-        if info.partitions_count <= parts.partition && !parts.is_balanced() {
+        if info.partitions_count <= parts.config.partition && !parts.config.is_balanced() {
             let detail = format!(
                 "destination {name} has {} partitions, partition {} is missing",
-                info.partitions_count, parts.partition
+                info.partitions_count, parts.config.partition
             );
-            return hold(reason::WAITING_DESTINATION, detail);
+            return retry_later(reason::WAITING_DESTINATION, detail);
         }
-        if lookup.is_unwritten && !ctx.conns.counters_lag(parts.down()) {
+        if lookup.is_unwritten && !ctx.conns.counters_lag(parts.destination.conn()) {
             self.purge.handle_unwritten(info.partitions_count);
         }
-        self.messages = info.partition(parts.partition).map_or(0, |row| row.messages_count);
-        let produced = parts.ledger.entry().last.map_or(0, |it| it.fingerprint.origin_timestamp);
+        self.messages = info.partition(parts.config.partition).map_or(0, |row| row.messages_count);
+        let produced =
+            parts.checkpoint.entry().last.map_or(0, |last| last.fingerprint.origin_timestamp);
         self.has_retention = info.may_have_removed_since(UnixMicros(produced), ctx.now.wall);
-        self.identified(parts, ctx)
+        self.handle_identified(parts, ctx)
     }
 
-    /// A topic that was copied to counts as lost only if it stays absent for the settle time, and
-    /// in a cluster only if a majority of the nodes agrees.
-    fn handle_absence(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, created_at: u64) -> Flow {
-        let detail = format!("destination topic {} does not exist", parts.topic.downstream);
-        if parts.ledger.started().is_none() {
-            return hold(reason::WAITING_DESTINATION, detail);
+    /// Handles a missing destination topic. If the feed has copied to it, it counts as lost only
+    /// when it has been missing for the settle time and, in a cluster, a majority of the nodes
+    /// agree.
+    fn handle_absence(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        created_at: u64,
+    ) -> Flow {
+        let detail = format!("destination topic {} does not exist", parts.config.topic.downstream);
+        if parts.checkpoint.started_entry().is_none() {
+            return retry_later(reason::WAITING_DESTINATION, detail);
         }
         let (now, detail) = (ctx.now.mono, detail + " any more");
         let has_settled =
             now.since(*self.absent_since.get_or_insert(now)) >= parts.settle_time(ctx);
-        let nodes = ctx.conns.nodes(parts.down()).filter(|_| has_settled);
+        let nodes = ctx.conns.nodes(parts.destination.conn()).filter(|_| has_settled);
         let search = match nodes.map(Nodes::are_several) {
-            None => return parts.recheck(ctx, reason::DESTINATION_NOT_READY, detail),
+            None => return recheck(reason::DESTINATION_NOT_READY, detail),
             Some(true) => leader_discovery::confirm_absence(parts, ctx, created_at, detail)?,
-            Some(false) => Search::Absent(detail),
+            Some(false) => LeaderSearch::Absent(detail),
         };
         self.search(parts, ctx, search)
     }
 
-    /// Both topics have passed their checks.
-    fn identified(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
-        self.step = Step::Idle;
-        parts.history.is_verified = true;
-        if !parts.is_balanced() {
+    /// Continues after both topics have passed their checks.
+    fn handle_identified(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
+        self.step = ResumeStep::Idle;
+        parts.upstream.mark_verified();
+        if !parts.config.is_balanced() {
             let search = leader_discovery::begin(parts, ctx)?;
             return self.search(parts, ctx, search);
         }
-        // The feed has no destination partition of its own, so there is no end to read.
-        parts.poison.set_lost(None, false);
+        // With balanced partitions, the feed has no destination partition of its own, so there is
+        // no end to read.
+        parts.destination.forget_lost_send();
         if parts.is_new_copy() {
             return self.locate(parts, ctx, 0);
         }
-        let copied = parts.ledger.known_end().unwrap_or(0);
+        let copied = parts.checkpoint.expected_end().unwrap_or(0);
         if self.purge.explains_balanced(copied, self.has_retention) {
             self.await_stable_end(parts, ctx, 0, copied)?;
-            return self.stop_again(parts, ctx, OpenStop::purged(parts, copied), 0);
+            return self.apply_stop_policy(parts, ctx, OpenStop::purged(&parts.config, copied), 0);
         }
-        // Nothing is compared either, so only the operator can end a stop for lost messages.
-        match self.stop.clone().filter(|it| it.cause != StopCause::Diverged && !it.is_restarted) {
-            Some(stop) => self.stop_again(parts, ctx, stop, 0),
+        // A balanced feed compares no messages, so only the operator's restart can end a stop for
+        // lost messages.
+        match self
+            .stop
+            .clone()
+            .filter(|stop| stop.cause != StopCause::Diverged && !stop.is_restarted)
+        {
+            Some(stop) => self.apply_stop_policy(parts, ctx, stop, 0),
             None => self.finish(0),
         }
     }
 
-    fn search(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, search: Search) -> Flow {
+    fn search(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, search: LeaderSearch) -> Flow {
         match search {
-            Search::Absent(detail) => {
+            LeaderSearch::Absent(detail) => {
                 destination_lost(parts, detail)?;
-                return Err(Transition::Recreate);
+                return Break(Transition::RecreateDestination);
             }
-            Search::Here(_) => parts.poll(ctx, Purpose::Tail, PollFrom::Last, 1),
+            LeaderSearch::Here(_) => {
+                parts.query(ctx, PartitionQuery::one(Purpose::Tail, PollFrom::Last))
+            }
             _ => {}
         }
-        self.step = Step::Searching(search);
-        Ok(())
+        self.step = ResumeStep::Searching(search);
+        Continue(())
     }
 
-    /// Takes the destination's last message. `highest` is the most that another node showed.
+    /// Handles the poll for the destination's last message. `highest` is the highest end that
+    /// another node has shown; if this node has less, the feed moves there.
     fn handle_last(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
         highest: Option<Shown>,
     ) -> Flow {
-        let known = parts.ledger.known_end().filter(|_| !parts.is_new_copy());
+        let expected_end = parts.checkpoint.expected_end().filter(|_| !parts.is_new_copy());
         let Resume { has_finished: is_current, has_retention, .. } = *self;
-        let expected = Expected { end: known, is_current, has_retention };
+        let expected = ExpectedTail { end: expected_end, is_current, has_retention };
         let mut search = TailSearch::new(polled, expected)?;
         let end = search.end();
         if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
             let why = format!("has the partition up to offset {higher}, this one up to {end}");
-            return Err(parts.leader.hop(ctx, place.address, &why));
+            return Break(parts.destination.leader_mut().follow_redirect(ctx, place.address, &why));
         }
-        let tail = search.advance(parts, ctx);
-        self.step = Step::ReadingTail(search);
-        tail.map_or(Ok(()), |tail| self.handle_tail(parts, ctx, tail))
+        let step = search.advance(&parts.checkpoint);
+        self.step = ResumeStep::ReadingTail(search);
+        self.follow_tail(parts, ctx, step)
     }
 
-    fn handle_tail(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
+    fn follow_tail(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, step: TailStep) -> Flow {
+        match step {
+            TailStep::Poll(query) => parts.query(ctx, query),
+            TailStep::Found(tail) => self.handle_tail(parts, ctx, tail)?,
+        }
+        Continue(())
+    }
+
+    /// Decides how to go on, now that the end of the destination's log is known.
+    fn handle_tail(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
         let end = tail.end;
-        let known = parts.ledger.known_end().filter(|_| !parts.is_new_copy()).unwrap_or(0);
-        let is_foreign =
-            end > known && tail.hole.is_none() && parts.history.reset != Some(Reset::Refill);
-        if let Some(detail) = self.skipped.take_if(|_| is_foreign) {
+        let expected_end =
+            parts.checkpoint.expected_end().filter(|_| !parts.is_new_copy()).unwrap_or(0);
+        let is_foreign = end > expected_end
+            && tail.hole.is_none()
+            && parts.upstream.history().new_copy != Some(NewCopyCause::Refill);
+        if let Some(detail) = self.ahead_detail.take_if(|_| is_foreign) {
             return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
         }
-        // A new upstream history is appended to the old copy, whose end a starting server hides.
-        let follows_copy = parts.history.reset == Some(Reset::History) && self.is_same_topic(parts);
-        let acked = parts.ledger.known_end().filter(|_| follows_copy).unwrap_or(known);
+        // The copy of a new upstream history is appended to the old copy. Expect the old copy's
+        // end, so that a server that is starting is not taken for an empty one.
+        let follows_copy = parts.upstream.history().new_copy == Some(NewCopyCause::HistoryChanged)
+            && self.is_same_topic(parts);
+        let acked =
+            parts.checkpoint.expected_end().filter(|_| follows_copy).unwrap_or(expected_end);
         self.await_stable_end(parts, ctx, end, acked)?;
         let first = tail.hole.and_then(Hole::first_message);
-        (self.short_end, self.strays) = (None, end - first.unwrap_or(0));
+        self.low_end = None;
+        self.stray_messages = end - first.unwrap_or(0);
         if parts.is_new_copy() {
             return self.locate(parts, ctx, end);
         }
-        let was_lost = self.stop_with(StopCause::DestinationLost).is_some() && known > 0;
-        let is_purged = self.purge.explains(known, is_single(parts, ctx), self.has_retention);
+        let was_lost =
+            self.open_stop_with(StopCause::DestinationLost).is_some() && expected_end > 0;
+        let is_purged =
+            self.purge.explains(expected_end, is_single_node(parts, ctx), self.has_retention);
         if end == 0 && (was_lost || is_purged) {
-            return self.stop_again(parts, ctx, OpenStop::purged(parts, known), 0);
+            return self.apply_stop_policy(
+                parts,
+                ctx,
+                OpenStop::purged(&parts.config, expected_end),
+                0,
+            );
         }
         let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
         if let Some(first) = first.filter(|_| is_lost || was_lost) {
-            return self.stop_again(parts, ctx, OpenStop::crashed(parts, known, first), end);
+            return self.apply_stop_policy(
+                parts,
+                ctx,
+                OpenStop::crashed(&parts.config, expected_end, first),
+                end,
+            );
         }
-        if let Some(stop) = self.stop_with(StopCause::Diverged).filter(|it| !it.is_restarted)
-            && end > known
+        if let Some(stop) =
+            self.open_stop_with(StopCause::Diverged).filter(|stop| !stop.is_restarted)
+            && end > expected_end
         {
-            return self.stop_again(parts, ctx, stop, end);
+            return self.apply_stop_policy(parts, ctx, stop, end);
         }
-        if end > known && parts.ledger.is_clean() {
+        if end > expected_end && parts.checkpoint.is_clean() {
             let detail = format!(
-                "the destination ends at offset {end}, but it ended at {known} at the last clean \
-                 shutdown: another producer wrote to it, or an old state file was restored"
+                "the destination ends at offset {end}, but it ended at {expected_end} at the \
+                 last clean shutdown: another producer wrote to it, or an old state file was \
+                 restored"
             );
             return self.diverged(parts, ctx, detail, end);
         }
         self.compare(parts, ctx, tail)
     }
 
-    fn stop_with(&self, cause: StopCause) -> Option<OpenStop> {
+    fn open_stop_with(&self, cause: StopCause) -> Option<OpenStop> {
         self.stop.clone().filter(|stop| stop.cause == cause)
     }
 
-    /// Applies the policy of a stop that is not over. The destination ends at `end`.
-    fn stop_again(
+    /// Applies the configured policy to a stop whose cause remains: either stops the feed, or
+    /// starts a new copy at the destination's `end`.
+    fn apply_stop_policy(
         &mut self,
-        parts: &mut Parts,
+        parts: &mut FeedParts,
         ctx: &mut Ctx<'_>,
         stop: OpenStop,
         end: u64,
     ) -> Flow {
         let OpenStop { cause, detail, .. } = self.stop.insert(stop).clone();
         match cause {
-            StopCause::Diverged => return fail_diverged(parts, detail, end),
+            StopCause::Diverged => return fail_diverged(&parts.checkpoint, detail, end),
             StopCause::DestinationLost => destination_lost(parts, detail)?,
             StopCause::HistoryLost => {
-                parts.history.apply_loss_policy(&mut parts.ledger, detail)?;
+                parts.upstream.history_mut().apply_loss_policy(&mut parts.checkpoint, detail)?;
             }
         }
         self.locate(parts, ctx, end)
     }
 
-    /// An empty log that should have messages must persist for `reset_grace`, unless its server
-    /// cannot be starting or the loss is known. That one, a short log, and an empty one that a lost
-    /// send may have landed in, must persist for the settle time.
-    fn await_stable_end(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, end: u64, known: u64) -> Flow {
-        let is_certain = self.stop_with(StopCause::DestinationLost).is_some()
-            || self.purge.has_not_crashed(is_single(parts, ctx));
-        let wait = if end == 0 && ((known > 0 && !is_certain) || self.messages > 0) {
-            parts.plan.reset_grace
-        } else if end < known || (end == 0 && parts.poison.has_lost_send()) {
+    /// Makes the feed wait while the destination's `end` is suspiciously low. An empty log that
+    /// should have messages must last for `reset_grace`, since the server may be starting. The
+    /// shorter settle time applies if a restart is ruled out or the loss is already known, if the
+    /// log is only short, or if a lost send may still arrive in an empty log.
+    fn await_stable_end(
+        &mut self,
+        parts: &FeedParts,
+        ctx: &Ctx<'_>,
+        end: u64,
+        expected_end: u64,
+    ) -> Flow {
+        let is_certain = self.open_stop_with(StopCause::DestinationLost).is_some()
+            || self.purge.has_not_crashed(is_single_node(parts, ctx));
+        let wait = if end == 0 && ((expected_end > 0 && !is_certain) || self.messages > 0) {
+            parts.config.plan.reset_grace
+        } else if end < expected_end || (end == 0 && parts.destination.has_lost_send()) {
             parts.settle_time(ctx)
         } else {
-            return Ok(());
+            return Continue(());
         };
-        self.short_end.take_if(|(_, at)| *at != end);
-        let (since, _) = *self.short_end.get_or_insert((ctx.now.mono, end));
+        self.low_end.take_if(|(_, at)| *at != end);
+        let (since, _) = *self.low_end.get_or_insert((ctx.now.mono, end));
         if ctx.now.mono.since(since) >= wait {
-            return Ok(());
+            return Continue(());
         }
         let detail = format!(
-            "the destination ends at offset {end}, but it acked messages up to {known}; the topic \
-             reports {} messages",
+            "the destination ends at offset {end}, but it acked messages up to {expected_end}; \
+             the topic reports {} messages",
             self.messages
         );
-        parts.recheck(ctx, reason::DESTINATION_NOT_READY, detail)
+        recheck(reason::DESTINATION_NOT_READY, detail)
     }
 
-    fn locate(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, end: u64) -> Flow {
+    fn locate(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, end: u64) -> Flow {
         let is_same_topic = self.is_same_topic(parts);
-        self.step = Step::Locating(StartSearch::begin(parts, ctx, end, is_same_topic)?);
-        Ok(())
+        let history = parts.upstream.history();
+        let search =
+            StartSearch::new(&parts.config, &parts.checkpoint, history, end, is_same_topic)?;
+        parts.query(ctx, PartitionQuery::one(Purpose::Locate, search.first_poll()));
+        self.step = ResumeStep::Locating(search);
+        Continue(())
     }
 
     /// Whether the destination is the topic that the feed has a position in.
-    fn is_same_topic(&self, parts: &Parts) -> bool {
-        parts.ledger.started().is_some_and(|it| it.downstream_created_at == self.created_at)
+    fn is_same_topic(&self, parts: &FeedParts) -> bool {
+        parts
+            .checkpoint
+            .started_entry()
+            .is_some_and(|entry| entry.downstream_created_at == self.created_at)
     }
 
-    fn start_copy(&mut self, parts: &mut Parts, ctx: &Ctx<'_>, at: Located, end: u64) -> Flow {
-        let (upstream, (start, anchor)) = (parts.history.created_at(), at);
-        parts.history.clear_short();
-        if parts.history.reset.take() == Some(Reset::Refill)
-            && parts.ledger.entry().upstream_created_at == upstream
+    fn start_copy(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &Ctx<'_>,
+        at: CopyStart,
+        end: u64,
+    ) -> Flow {
+        let upstream = parts.upstream.history().created_at();
+        let CopyStart { offset: start, anchor } = at;
+        parts.upstream.history_mut().forget_short_log();
+        if parts.upstream.history_mut().new_copy.take() == Some(NewCopyCause::Refill)
+            && parts.checkpoint.entry().upstream_created_at == upstream
         {
-            parts.ledger.refill(ctx, start, (end, self.strays), self.created_at);
+            parts.checkpoint.refill(ctx, start, end, self.stray_messages, self.created_at);
         } else {
-            parts.ledger.start(start, end, (upstream, self.created_at));
-            parts.ledger.anchor(anchor);
+            parts.checkpoint.start(start, end, upstream, self.created_at);
+            parts.checkpoint.set_anchor(anchor);
         }
         self.finish(end)
     }
 
-    /// The messages to compare do not fit one reply, so the next attempt compares only the last.
-    fn narrow(&mut self) -> Flow {
+    /// Resumes again with a comparison of only the last message, because several did not fit one
+    /// reply.
+    fn retry_with_last_message(&mut self) -> Flow {
         self.has_large_message = true;
-        Err(Transition::Restart)
+        Break(Transition::ResumeAgain)
     }
 
-    fn compare(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
-        // The comparison may end in a new copy, whose tail is read again.
-        self.skipped = None;
-        let (comparison, verdict) = Comparison::begin(parts, ctx, tail, self.has_large_message);
-        self.step = Step::Comparing(comparison);
-        self.conclude(parts, ctx, verdict)
+    fn compare(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
+        // The comparison may lead to a new copy, which reads the tail again and must not fail on
+        // this old finding.
+        self.ahead_detail = None;
+        let (comparison, outcome) =
+            Comparison::begin(&mut parts.checkpoint, tail, self.has_large_message);
+        self.step = ResumeStep::Comparing(comparison);
+        self.handle_comparison(parts, ctx, outcome)
     }
 
-    fn conclude(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, verdict: Verdict) -> Flow {
-        let Step::Comparing(Comparison { tail, position, has_match, hole, .. }) = self.step else {
-            return Ok(());
+    /// Acts on the outcome of one step of the comparison.
+    fn handle_comparison(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        outcome: ComparisonOutcome,
+    ) -> Flow {
+        let ResumeStep::Comparing(Comparison { tail, position, has_match, hole, .. }) = self.step
+        else {
+            return Continue(());
         };
-        let (end, known) = (tail.end, parts.ledger.known_end().unwrap_or(0));
-        let stands = |stop: &OpenStop| match verdict {
-            Verdict::Equal(last) => {
-                !stop.is_over(has_match, end == known, last.is_some() || !parts.ledger.has_copies())
-            }
-            Verdict::Diverged(_) => stop.cause == StopCause::DestinationLost,
+        let (end, expected_end) = (tail.end, parts.checkpoint.expected_end().unwrap_or(0));
+        let stands = |stop: &OpenStop| match outcome {
+            ComparisonOutcome::Equal(last) => !stop.is_over(
+                has_match,
+                end == expected_end,
+                last.is_some() || !parts.checkpoint.has_copies(),
+            ),
+            ComparisonOutcome::Diverged(_) => stop.cause == StopCause::DestinationLost,
             _ => false,
         };
         if let Some(stop) = self.stop.clone().filter(stands) {
-            return self.stop_again(parts, ctx, stop, end);
+            return self.apply_stop_policy(parts, ctx, stop, end);
         }
-        match verdict {
-            Verdict::Pending => Ok(()),
-            Verdict::Repeat => self.compare(parts, ctx, tail),
-            Verdict::Diverged(detail) => self.diverged(parts, ctx, detail, end),
-            Verdict::OtherHistory(detail) => {
+        match outcome {
+            ComparisonOutcome::Poll(query) => {
+                parts.query(ctx, query);
+                Continue(())
+            }
+            ComparisonOutcome::Repeat => self.compare(parts, ctx, tail),
+            ComparisonOutcome::Diverged(detail) => self.diverged(parts, ctx, detail, end),
+            ComparisonOutcome::OtherHistory(detail) => {
                 self.confirm_difference(parts, ctx, &detail)?;
-                parts.history.lost(&mut parts.ledger, detail)?;
+                parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
                 self.has_differed = false;
-                self.search(parts, ctx, Search::Here(None))
+                self.search(parts, ctx, LeaderSearch::Here(None))
             }
-            Verdict::HistoryLost(detail) => {
-                parts.history.lost(&mut parts.ledger, detail)?;
-                self.search(parts, ctx, Search::Here(None))
+            ComparisonOutcome::HistoryLost(detail) => {
+                parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+                self.search(parts, ctx, LeaderSearch::Here(None))
             }
-            Verdict::Equal(last) => {
+            ComparisonOutcome::Equal(last) => {
                 let position = position + u64::from(sabotage::is(Sabotage::OffByOneResume));
-                parts.history.clear_short();
+                parts.upstream.history_mut().forget_short_log();
                 self.has_differed = false;
-                poison::judge(parts, ctx, position)?;
-                if position > parts.ledger.position() {
+                poison::assess_lost_send(parts, ctx, position)?;
+                if position > parts.checkpoint.position() {
                     parts.health.clear_failures();
                 }
                 if let Some((position, to)) = hole {
-                    parts.ledger.record_hole(ctx, position, to);
+                    parts.checkpoint.record_hole(ctx, position, to);
                 }
-                parts.ledger.adopt(ctx, position, end, last);
+                parts.checkpoint.adopt(ctx, position, end, last);
                 self.finish(end)
             }
         }
     }
 
-    fn diverged(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: String, end: u64) -> Flow {
+    fn diverged(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+        end: u64,
+    ) -> Flow {
         self.confirm_difference(parts, ctx, &detail)?;
-        fail_diverged(parts, detail, end)
+        fail_diverged(&parts.checkpoint, detail, end)
     }
 
-    /// A difference has lasting effects, so its first sight only replaces both connections.
-    fn confirm_difference(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>, detail: &str) -> Flow {
+    /// Continues only if the previous attempt saw a difference too. Otherwise it resumes again on
+    /// new connections, because acting on a difference stops the feed or starts a new copy.
+    fn confirm_difference(
+        &mut self,
+        parts: &mut FeedParts,
+        ctx: &mut Ctx<'_>,
+        detail: &str,
+    ) -> Flow {
         if std::mem::replace(&mut self.has_differed, true) {
-            return Ok(());
+            return Continue(());
         }
-        parts.ledger.error(detail);
-        ctx.conns.close_slot(parts.up, ctx.out);
-        ctx.conns.close_slot(parts.down(), ctx.out);
-        Err(Transition::Restart)
+        parts.checkpoint.record_error(detail);
+        parts.upstream.close(ctx);
+        parts.destination.close(ctx);
+        Break(Transition::ResumeAgain)
     }
 
     fn finish(&mut self, end: u64) -> Flow {
-        (self.step, self.has_large_message, self.absent_since) = (Step::Idle, false, None);
-        (self.stop, self.short_end, self.skipped, self.has_finished) = (None, None, None, true);
+        self.step = ResumeStep::Idle;
+        self.has_large_message = false;
+        self.absent_since = None;
+        self.stop = None;
+        self.low_end = None;
+        self.ahead_detail = None;
+        self.has_finished = true;
         self.purge.handle_resumed();
-        Err(Transition::Resumed(end))
+        Break(Transition::Resumed(end))
     }
 }
 
-/// Stops the feed. The advice depends on whether `end` lies below what the destination acked.
-fn fail_diverged(parts: &Parts, detail: String, end: u64) -> Flow {
-    let detail = with_loss(detail, end, parts.ledger.known_end().unwrap_or(0));
+/// Stops the feed because the logs differ. The advice depends on whether the destination's `end` is
+/// below what it had acked.
+fn fail_diverged(checkpoint: &MirrorCheckpoint, detail: String, end: u64) -> Flow {
+    let detail = with_loss(detail, end, checkpoint.expected_end().unwrap_or(0));
     fail_with_cause(StopCause::Diverged, divergence_reason(&detail), detail)
 }
 
-fn is_single(parts: &Parts, ctx: &Ctx<'_>) -> bool {
-    ctx.conns.nodes(parts.down()).is_some_and(|nodes| !nodes.are_several())
+fn is_single_node(parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
+    ctx.conns.nodes(parts.destination.conn()).is_some_and(|nodes| !nodes.are_several())
 }
 
-/// Fails the feed or schedules a refill, as configured.
-fn destination_lost(parts: &mut Parts, detail: String) -> Flow {
-    match parts.plan.on_destination_lost {
+/// Applies `on_destination_lost`: stops the feed, or makes this resume start a refill.
+fn destination_lost(parts: &mut FeedParts, detail: String) -> Flow {
+    match parts.config.plan.on_destination_lost {
         OnDestinationLost::Fail => {
             return fail_with_cause(StopCause::DestinationLost, reason::DESTINATION_LOST, detail);
         }
-        OnDestinationLost::Refill => parts.history.reset = Some(Reset::Refill),
+        OnDestinationLost::Refill => {
+            parts.upstream.history_mut().new_copy = Some(NewCopyCause::Refill)
+        }
     }
-    parts.ledger.explain_epoch(detail);
-    Ok(())
+    parts.checkpoint.record_epoch_cause(detail);
+    Continue(())
 }

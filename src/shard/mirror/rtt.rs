@@ -1,8 +1,8 @@
-//! Times the requests of a feed. From the times follow the sizes of its polls and sends, and the
-//! round trip to the destination that status shows.
+//! Measures how long a feed's requests take. The times decide the size of its polls and sends, and
+//! give the round-trip time to the destination that status shows.
 //!
-//! The round trip is the minimum since the connection came up, because queueing and transfer time
-//! say nothing about the path. Resume queries precede every send, so a sample always exists.
+//! That round-trip time is the minimum since the connection came up, because longer times include
+//! queueing and transfer. A sample always exists, since the queries of a resume precede every send.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::fanout::send_size::SendSize;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::time::Now;
 
-/// Feeds with a shorter round trip can take turns at the buffers without leaving the path idle.
+/// A connection with a shorter round trip counts as near. Its feeds can take turns with the buffers
+/// without leaving the network idle.
 const NEAR: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,14 +19,14 @@ pub(super) struct RttEstimator {
     /// The request that is being timed at the destination, and when it went out.
     downstream: Option<(Purpose, Now)>,
     upstream: Option<(Purpose, Now)>,
-    /// The time of the reply that is being handled.
-    took: Option<Duration>,
-    least: Option<Duration>,
+    /// How long the request took whose reply is being handled.
+    latest_duration: Option<Duration>,
+    min_round_trip: Option<Duration>,
     pub poll_size: SendSize,
     pub send_size: SendSize,
-    /// The latest send was a probe.
-    pub is_probing: bool,
-    /// The latest poll was one.
+    /// Whether the latest send was a probe: a small request that measures the delay alone.
+    pub is_send_probe: bool,
+    /// Whether the latest poll was a probe.
     pub is_poll_probe: bool,
     /// Sends that were acked since the daemon started.
     pub sends: u64,
@@ -34,7 +35,8 @@ pub(super) struct RttEstimator {
 }
 
 impl RttEstimator {
-    /// Times the kinds of request that a feed has at most one of in flight on each side.
+    /// Starts timing a request. Only those kinds are timed of which a feed has at most one in
+    /// flight on each side.
     pub fn handle_request(&mut self, purpose: Purpose, now: Now) {
         use Purpose::{
             CompareDownstream, DownstreamTopic, Locate, Poll, Send, Tail, UpstreamTopic,
@@ -54,37 +56,41 @@ impl RttEstimator {
         let downstream = self.downstream.take_if(is_timed);
         if let Some((_, at)) = downstream {
             let took = now.mono.since(at.mono);
-            self.least = Some(self.least.map_or(took, |least| least.min(took)));
+            self.min_round_trip = Some(self.min_round_trip.map_or(took, |least| least.min(took)));
         }
         let timed = downstream.or_else(|| self.upstream.take_if(is_timed));
-        self.took = timed.map(|(_, at)| now.since(at));
+        self.latest_duration = timed.map(|(_, at)| now.since(at));
         timed.is_some_and(|(_, at)| now.mono.since(at.mono) < NEAR)
     }
 
-    /// The reply was to a poll, and had this many bytes.
+    /// Adjusts the size of polls after a reply of `bytes`. Call [`RttEstimator::handle_reply`]
+    /// first.
     pub fn handle_poll(&mut self, bytes: u64) {
-        if let Some(took) = self.took.take() {
+        if let Some(took) = self.latest_duration.take() {
             self.poll_size.handle_reply(bytes, took, self.is_poll_probe);
         }
     }
 
-    /// The reply was the ack of a send.
+    /// Counts an acked send, and adjusts the size of sends. Call [`RttEstimator::handle_reply`]
+    /// first.
     pub fn handle_ack(&mut self, records: u32, bytes: u64) {
         self.sends += 1;
         self.records += u64::from(records);
-        if let Some(took) = self.took.take() {
-            self.send_size.handle_reply(bytes, took, self.is_probing);
+        if let Some(took) = self.latest_duration.take() {
+            self.send_size.handle_reply(bytes, took, self.is_send_probe);
         }
     }
 
-    /// The connection to the destination has ended, and the next one may lead elsewhere. The size
-    /// of sends stays, because a frame limit shows only if the same size is reset several times.
-    pub fn forget(&mut self) {
-        (self.downstream, self.least) = (None, None);
+    /// Forgets the round-trip time, because the next connection may lead to another node. The size
+    /// of sends is kept: a server's frame limit is recognized only when the same size causes
+    /// several resets.
+    pub fn forget_round_trip(&mut self) {
+        self.downstream = None;
+        self.min_round_trip = None;
     }
 
-    pub fn least(&self) -> Option<Duration> {
-        self.least
+    pub fn min_round_trip(&self) -> Option<Duration> {
+        self.min_round_trip
     }
 }
 
@@ -111,7 +117,7 @@ mod tests {
         ] {
             rtt.handle_request(purpose, at(from));
             assert_eq!(rtt.handle_reply(purpose, at(to)), is_near, "{from}");
-            assert_eq!(rtt.least(), Some(Duration::from_millis(least)), "{from}");
+            assert_eq!(rtt.min_round_trip(), Some(Duration::from_millis(least)), "{from}");
         }
     }
 
@@ -121,15 +127,15 @@ mod tests {
         rtt.handle_request(Purpose::Tail, at(10));
         rtt.handle_request(Purpose::Poll, at(20));
         rtt.handle_reply(Purpose::Poll, at(20));
-        assert_eq!(rtt.least(), None, "upstream is another way");
+        assert_eq!(rtt.min_round_trip(), None, "upstream is another way");
         rtt.handle_request(Purpose::Send, at(30));
         rtt.handle_reply(Purpose::Tail, at(31));
-        assert_eq!(rtt.least(), None, "an answer that came late");
+        assert_eq!(rtt.min_round_trip(), None, "an answer that came late");
         rtt.handle_reply(Purpose::Send, at(39));
-        assert_eq!(rtt.least(), Some(Duration::from_millis(9)));
+        assert_eq!(rtt.min_round_trip(), Some(Duration::from_millis(9)));
         rtt.handle_ack(7, 100);
-        rtt.forget();
-        assert_eq!((rtt.least(), rtt.sends, rtt.records), (None, 1, 7));
+        rtt.forget_round_trip();
+        assert_eq!((rtt.min_round_trip(), rtt.sends, rtt.records), (None, 1, 7));
     }
 
     #[test]

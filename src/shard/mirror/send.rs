@@ -1,9 +1,12 @@
-//! The writing half of the copy: one send at a time (I2), and each ack moves the position (I1).
+//! The writing half of the copy phase. It sends one batch at a time (I2), and moves the position
+//! when the destination acks the batch at the expected offset (I1).
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::bad_record::{self, Cause};
-use super::parts::{Flow, Parts, Transition, fail, hold};
+use super::bad_record::{self, BadRecordCause};
+use super::checkpoint::MirrorCheckpoint;
+use super::parts::{FeedParts, Flow, Transition, fail, retry_later};
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
@@ -18,53 +21,64 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// A feed with unacked messages may draw from the pool for this long after its latest ack.
-const MOVING: Duration = Duration::from_secs(2);
-/// From this backlog on, a TCP window of its own is worth a resume to a feed.
+/// A feed with unacked messages counts as making progress for this long after its latest ack.
+const PROGRESS_WINDOW: Duration = Duration::from_secs(2);
+/// A feed with at least this backlog moves to a connection that no other busy feed uses. The move
+/// costs a resume, but gives the feed a TCP window of its own.
 const BUSY_BYTES: u64 = 16 << 20;
 
-/// Whether the feed may draw from the shard's pool.
-pub(super) fn is_moving(parts: &Parts, now: Millis) -> bool {
-    parts.writer.is_empty() || (parts.health.since_moved(now) < MOVING && !parts.poison.is_outage)
+/// Whether the destination keeps acking the feed's messages. Only such a feed may take more than
+/// its own share of the shard's buffers.
+pub(super) fn is_making_progress(parts: &FeedParts, now: Millis) -> bool {
+    parts.destination.writer().is_empty()
+        || (parts.health.time_since_progress(now) < PROGRESS_WINDOW
+            && !parts.destination.is_outage())
 }
 
 /// Sends the next batch, if there is one and none is in flight.
-pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
-    if ctx.lane.failing() || !ctx.conns.is_up(parts.down()) {
-        return Ok(());
+pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
+    if ctx.lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
+        return Continue(());
     }
-    match parts.writer.next_upstream() {
-        Some(next) => check_order(parts, next)?,
+    match parts.destination.writer().next_upstream() {
+        Some(next) => check_order(&parts.checkpoint, next)?,
         None if sabotage::is(Sabotage::WindowOfTwo) => {}
-        None => return Ok(()),
+        None => return Continue(()),
     }
     if is_busy_and_far(parts, ctx) {
-        parts.leader.claim_conn(ctx)?;
+        parts.destination.leader_mut().claim_conn(ctx)?;
     }
     let path = parts.path_for(ctx, Purpose::Send);
-    if !ctx.conns.paths.admit(path, parts.id, parts.writer.next_bytes()) {
-        return Ok(());
+    if !ctx.conns.paths.admit(path, parts.config.id, parts.destination.writer().next_bytes()) {
+        return Continue(());
     }
     let allowance = ctx.conns.paths.allowance(path, 1);
-    let to =
-        if parts.is_balanced() { SendTo::Balanced } else { SendTo::Partition(parts.partition) };
-    let name = &parts.topic.downstream;
-    // On 0.10 the client names a partition in a balanced send too.
+    let to = if parts.config.is_balanced() {
+        SendTo::Balanced
+    } else {
+        SendTo::Partition(parts.config.partition)
+    };
+    let name = &parts.config.topic.downstream;
+    // Allow for a partition number in the frame, because on 0.10 the client adds one even to a
+    // balanced send.
     let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
     let now = ctx.now.mono;
-    // A reply may slightly exceed the send size. The margin avoids an extra send for the excess.
+    // A poll's reply may be slightly larger than the wanted size of a send. The margin avoids a
+    // second send for the excess.
     let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
-    // A producer's batch above the allowance is cut only if it would lengthen a queue.
+    // A record that is larger than pacing allows is split only while the path is full. Otherwise it
+    // is relayed as the producer wrote it.
     let cut_at = if ctx.conns.paths.is_full(path) { allowance as usize } else { usize::MAX };
     let limits = SendLimits {
         bytes: cut_at.min(ctx.send_limit.poll(now) - overhead),
-        merged: size.min(allowance).min(parts.plan.max_batch_bytes.into()) as usize,
+        merged: size.min(allowance).min(parts.config.plan.max_batch_bytes.into()) as usize,
         is_far: true,
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
-    let writer = &mut parts.writer;
-    // No probe while feeds wait for memory: it would delay the acks that free buffers. On a full
-    // path the allowance sets the size, so a probe would only leave the link idle.
+    let writer = parts.destination.writer_mut();
+    // A probe is a small send that measures the delay. It is not sent while feeds wait for memory,
+    // because it would delay the acks that free buffers. Nor is it sent on a full path, where
+    // pacing decides the size anyway.
     let may_probe = !ctx.budget.is_contended() && !ctx.conns.paths.is_full(path);
     let is_probe = parts.rtt.send_size.wants_probe() && may_probe;
     let next = match is_probe {
@@ -72,12 +86,11 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
         false => writer.next(now, limits).or_else(|_| writer.next_alone(now, whole_frame)),
     };
     match next {
-        Ok(None) => ctx.wake(parts.writer.next_at()),
+        Ok(None) => ctx.wake(parts.destination.writer().next_at()),
         Ok(Some(record)) => {
-            parts.rtt.is_probing = is_probe;
-            parts.poison.acked_before = *ctx.acked_at;
+            parts.rtt.is_send_probe = is_probe;
             let frame_len = overhead + record.len();
-            parts.oversize.sent = (frame_len, record.count());
+            parts.destination.begin_send(frame_len, record.count(), *ctx.acked_at);
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let send = Request::Send { stream, topic, to, record };
             parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
@@ -87,147 +100,157 @@ pub(super) fn turn(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
             let detail =
                 format!("the message at upstream offset {offset} exceeds the maximum frame size");
             ctx.wake(Some(now));
-            return bad_record::condemn(parts, offset, Cause::TooLarge, detail);
+            return bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail);
         }
     }
-    Ok(())
+    Continue(())
 }
 
-fn is_busy_and_far(parts: &Parts, ctx: &Ctx<'_>) -> bool {
-    let backlog = parts.reader.end().saturating_sub(parts.ledger.position());
-    backlog.saturating_mul(parts.reader.message_size()) >= BUSY_BYTES
-        && !ctx.conns.slot(parts.down()).is_near
+/// Whether the feed has a large backlog for a distant destination; see [`BUSY_BYTES`].
+fn is_busy_and_far(parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
+    let backlog = parts.upstream.reader().end().saturating_sub(parts.checkpoint.position());
+    backlog.saturating_mul(parts.upstream.reader().message_size()) >= BUSY_BYTES
+        && !ctx.conns.slot(parts.destination.conn()).is_near
         && parts.rtt.send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
-        && !parts.throttle.is_on
+        && !parts.upstream.is_throttled()
 }
 
+/// Handles the reply to the send in flight, or its failure.
 pub(super) fn handle_reply(
-    parts: &mut Parts,
+    parts: &mut FeedParts,
     ctx: &mut Ctx<'_>,
     reply: Result<Reply, Failure>,
 ) -> Flow {
     match reply {
         Ok(Reply::Sent { base_offset }) => handle_ack(parts, ctx, base_offset),
         Err(Failure::Refused(code)) => handle_refusal(parts, ctx, code),
-        Err(Failure::TimedOut) => unanswered(parts, ctx, "no answer in time"),
+        Err(Failure::TimedOut) => handle_unknown_outcome(parts, ctx, "no answer in time"),
         Err(Failure::Lost) => {
-            parts.ledger.error("outcome of a send is unknown: the connection ended");
-            parts.oversize.is_lost = true;
-            Err(Transition::Restart)
+            parts.checkpoint.record_error("outcome of a send is unknown: the connection ended");
+            parts.destination.handle_lost_reply();
+            Break(Transition::ResumeAgain)
         }
         Ok(_) | Err(Failure::TooLarge { .. } | Failure::Malformed(_)) => {
-            unanswered(parts, ctx, "the answer cannot be read")
+            handle_unknown_outcome(parts, ctx, "the answer cannot be read")
         }
     }
 }
 
-/// Gives up the send in flight, whose outcome stays unknown until resume has read the end.
-pub(super) fn abandon(parts: &mut Parts, ctx: &mut Ctx<'_>, is_unanswered: bool) {
-    parts.poison.set_lost(parts.writer.outstanding(), is_unanswered);
+/// Gives up the send in flight. Its outcome stays unknown until a resume has read the destination's
+/// end. `is_unanswered` means that the destination had the chance to answer.
+pub(super) fn abandon(parts: &mut FeedParts, ctx: &mut Ctx<'_>, is_unanswered: bool) {
+    parts.destination.abandon_send(ctx, is_unanswered);
     parts.health.count_failure();
-    parts.writer.lost();
-    parts.ledger.unsettle(ctx.now.mono);
-    ctx.conns.close_slot(parts.down(), ctx.out);
+    parts.checkpoint.handle_unknown_outcome(ctx.now.mono);
 }
 
-fn unanswered(parts: &mut Parts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
-    parts.ledger.error(format!("outcome of a send is unknown: {why}"));
+fn handle_unknown_outcome(parts: &mut FeedParts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
+    parts.checkpoint.record_error(format!("outcome of a send is unknown: {why}"));
     parts.rtt.send_size.restart();
     abandon(parts, ctx, true);
-    Err(Transition::Restart)
+    Break(Transition::ResumeAgain)
 }
 
-fn handle_ack(parts: &mut Parts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) -> Flow {
+fn handle_ack(parts: &mut FeedParts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) -> Flow {
     let ack = match base_offset {
-        _ if !parts.is_balanced() => parts.writer.confirmed(base_offset),
+        _ if !parts.config.is_balanced() => parts.destination.writer_mut().confirmed(base_offset),
         None => Ack::Unknown,
-        Some(_) if !parts.writer.is_waiting() => return Ok(()),
-        Some(_) => parts.writer.confirmed_anywhere().map_or(Ack::Unknown, Ack::Done),
+        Some(_) if !parts.destination.writer().is_waiting() => return Continue(()),
+        Some(_) => {
+            parts.destination.writer_mut().confirmed_anywhere().map_or(Ack::Unknown, Ack::Done)
+        }
     };
     match ack {
         Ack::Done(batch) => advance(parts, ctx, &batch),
-        Ack::Unknown => unanswered(parts, ctx, "an empty confirmation"),
-        Ack::Diverged { expected: 0, confirmed: 1 } if parts.ledger.sole_message().is_some() => {
-            parts.ledger.sole_message_had_expired();
-            Err(Transition::Restart)
+        Ack::Unknown => handle_unknown_outcome(parts, ctx, "an empty confirmation"),
+        Ack::Diverged { expected: 0, confirmed: 1 }
+            if parts.checkpoint.sole_message().is_some() =>
+        {
+            parts.checkpoint.sole_message_had_expired();
+            Break(Transition::ResumeAgain)
         }
-        Ack::Diverged { expected, confirmed: 0 } => Err(Transition::Emptied(format!(
+        Ack::Diverged { expected, confirmed: 0 } => Break(Transition::DestinationEmptied(format!(
             "destination {} partition {} was purged: it assigned offset 0, expected {expected}",
-            parts.topic.downstream, parts.partition
+            parts.config.topic.downstream, parts.config.partition
         ))),
         Ack::Diverged { expected, confirmed } => {
             let seen = format!("the destination assigned offset {confirmed}, expected {expected}");
-            Err(if confirmed > expected {
-                Transition::Skipped(format!("{seen}: another producer writes to it"))
+            Break(if confirmed > expected {
+                Transition::DestinationAhead(format!("{seen}: another producer writes to it"))
             } else {
-                Transition::Diverged(format!("{seen}: it lost messages that preceded this batch"))
+                Transition::DestinationBehind(format!(
+                    "{seen}: it lost messages that preceded this batch"
+                ))
             })
         }
     }
 }
 
-fn advance(parts: &mut Parts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
-    check_order(parts, batch.first_offset())?;
-    parts.ledger.advance(ctx, batch);
+/// Records that the destination has acked `batch`, and frees its memory.
+fn advance(parts: &mut FeedParts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
+    check_order(&parts.checkpoint, batch.first_offset())?;
+    parts.checkpoint.advance(ctx, batch);
     parts.rtt.handle_ack(batch.records(), batch.len() as u64);
-    parts.oversize.handle_ack(ctx, &parts.plan.key);
-    parts.health.moved(ctx.now.mono);
+    parts.destination.handle_ack(ctx, &parts.config.plan.key);
+    parts.health.record_progress(ctx.now.mono);
     parts.health.clear_failures();
-    parts.leader.handle_accepted();
     *ctx.acked_at = Some(ctx.now.mono);
     ctx.budget.acked(&mut parts.buffers.polls, batch.next_offset());
-    parts.buffers.release_empty_slot(ctx, parts.reader.is_waiting());
-    if parts.poison.end_outage() || parts.health.is(reason::NOT_ACCEPTED) {
-        parts.report(ctx, reason::RUNNING, "");
+    parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
+    if parts.destination.end_outage() || parts.health.has_reason(reason::NOT_ACCEPTED) {
+        parts.set_status(ctx, reason::RUNNING, "");
     }
-    Ok(())
+    Continue(())
 }
 
-/// A lookup has shown this end of the destination. With a send in flight, its ack tells instead.
-pub(super) fn check_end(parts: &Parts, end: u64) -> Flow {
-    match parts.ledger.known_end().filter(|_| parts.writer.is_empty()) {
-        Some(known) if end > known && parts.ledger.sole_message().is_none() => {
-            Err(Transition::Skipped(format!(
-                "the destination ends at offset {end}, expected {known}: another producer writes \
-                 to it, or a former owner sent after its lease expired"
+/// Checks the destination's `end` from a topic lookup against the position, to notice another
+/// producer. While messages are on their way the check is left out, because their ack shows the
+/// same.
+pub(super) fn check_end(parts: &FeedParts, end: u64) -> Flow {
+    match parts.checkpoint.expected_end().filter(|_| parts.destination.writer().is_empty()) {
+        Some(expected_end) if end > expected_end && parts.checkpoint.sole_message().is_none() => {
+            Break(Transition::DestinationAhead(format!(
+                "the destination ends at offset {end}, expected {expected_end}: another producer \
+                 writes to it, or a former owner sent after its lease expired"
             )))
         }
-        _ => Ok(()),
+        _ => Continue(()),
     }
 }
 
-/// A batch must begin at the position (I1). Otherwise going on would leave messages out.
-fn check_order(parts: &Parts, found: u64) -> Flow {
-    let position = parts.ledger.position();
+/// Stops the feed unless the batch at upstream offset `found` begins at the position (I1). Going on
+/// would leave messages out or repeat them.
+fn check_order(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
+    let position = checkpoint.position();
     if found == position {
-        return Ok(());
+        return Continue(());
     }
     let detail = format!("the next batch begins at upstream offset {found}, expected {position}");
     fail(reason::OUT_OF_ORDER, detail)
 }
 
-fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
+fn handle_refusal(parts: &mut FeedParts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let error = ServerError { code };
     if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
-        return unanswered(parts, ctx, "the server could not confirm the commit (57)");
+        return handle_unknown_outcome(parts, ctx, "the server could not confirm the commit (57)");
     }
     if error.is_not_accepted() || error.is_unknown_outcome() {
-        return not_accepted(parts, ctx);
+        return handle_not_accepted(parts, ctx);
     }
-    let (first, next, _) = parts.writer.outstanding().unwrap_or_default();
-    parts.writer.put_back();
+    let (first, next, _) = parts.destination.writer().outstanding().unwrap_or_default();
+    parts.destination.writer_mut().put_back();
     match code {
         _ if error.is_unauthenticated() => {
-            parts.ledger.error(format!("the session is gone ({code})"));
-            ctx.conns.close_slot(parts.down(), ctx.out);
-            Ok(())
+            parts.checkpoint.record_error(format!("the session is gone ({code})"));
+            parts.destination.close(ctx);
+            Continue(())
         }
         ServerError::UNAUTHORIZED => {
-            let name = &parts.topic.downstream;
+            let name = &parts.config.topic.downstream;
             let lacking = Right::Send.lacking(&name.stream, &name.topic);
-            hold(reason::UNAUTHORIZED, format!("sending to the destination: {lacking}"))
+            retry_later(reason::UNAUTHORIZED, format!("sending to the destination: {lacking}"))
         }
-        _ if error.needs_lookup() => hold(
+        _ if error.needs_lookup() => retry_later(
             reason::WAITING_DESTINATION,
             format!("the destination was not found (code {code})"),
         ),
@@ -236,41 +259,44 @@ fn handle_refusal(parts: &mut Parts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
             let what = format!("upstream offsets {first} to {last} with {error}");
             let detail = format!("the destination refused {what}");
             match error.is_bad_record() {
-                true if parts.bad.skips => {
-                    bad_record::handle_refusal(parts, first..next, Cause::Refused, detail)
+                true if parts.bad_records.may_skip => {
+                    bad_record::handle_refusal(parts, first..next, BadRecordCause::Refused, detail)
                 }
                 true => fail(reason::BAD_RECORD, detail),
                 false if error.is_too_large() => {
-                    parts.rtt.send_size.handle_too_large(parts.oversize.sent.0 as u64);
-                    if parts.bad.skips {
-                        let cause = Cause::TooLarge;
+                    parts
+                        .rtt
+                        .send_size
+                        .handle_too_large(parts.destination.latest_frame_len() as u64);
+                    if parts.bad_records.may_skip {
+                        let cause = BadRecordCause::TooLarge;
                         return bad_record::handle_refusal(parts, first..next, cause, detail);
                     }
-                    hold(reason::BATCH_REFUSED, detail)
+                    retry_later(reason::BATCH_REFUSED, detail)
                 }
-                false => hold(reason::SEND_REFUSED, detail),
+                false => retry_later(reason::SEND_REFUSED, detail),
             }
         }
     }
 }
 
-/// The node does not lead the partition. In a cluster the send is never repeated blindly: the node
-/// may become the primary with more messages than it showed, so the end is read again.
-fn not_accepted(parts: &mut Parts, ctx: &mut Ctx<'_>) -> Flow {
+/// Handles a send that the node refused because it is not the partition's primary. In a cluster the
+/// feed resumes instead of repeating the send: the node may become the primary with more messages
+/// than it showed before, so its end must be read again.
+fn handle_not_accepted(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     let now = ctx.now.mono;
-    parts.ledger.error("the destination did not accept a send (58)");
+    parts.checkpoint.record_error("the destination did not accept a send (58)");
     parts.health.count_failure();
-    parts.writer.not_accepted(now);
-    if ctx.conns.nodes(parts.down()).is_none_or(|nodes| nodes.to_try().len() < 2) {
-        parts.report(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
-        let blocks_others = !is_moving(parts, now) && parts.buffers.exceeds_share(ctx);
-        return if blocks_others { Err(Transition::Yield) } else { Ok(()) };
+    parts.destination.writer_mut().not_accepted(now);
+    if ctx.conns.nodes(parts.destination.conn()).is_none_or(|nodes| nodes.to_try().len() < 2) {
+        parts.set_status(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
+        let blocks_others = !is_making_progress(parts, now) && parts.buffers.exceeds_share(ctx);
+        return if blocks_others { Break(Transition::BackOffForOutage) } else { Continue(()) };
     }
-    let here = ctx.conns.slot(parts.down()).address();
-    parts.report(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
-    if let Some(transition) = parts.leader.handle_refusal(ctx) {
-        parts.poison.is_outage = true;
-        return Err(transition);
+    let here = ctx.conns.slot(parts.destination.conn()).address();
+    parts.set_status(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
+    if let Some(transition) = parts.destination.handle_not_accepted(ctx) {
+        return Break(transition);
     }
-    if parts.is_balanced() { Ok(()) } else { Err(Transition::Recheck) }
+    if parts.config.is_balanced() { Continue(()) } else { Break(Transition::Recheck) }
 }

@@ -1,5 +1,8 @@
-//! Gives each partition with a backlog a connection to a distant destination, and so a TCP window,
-//! that it shares only with quiet partitions. No connection is opened for that.
+//! Spreads the busy feeds of a source over its existing connections to a distant destination.
+//!
+//! One TCP window limits all feeds on a connection. A feed with a large backlog therefore claims a
+//! connection, and shares it only with feeds that have little to send. No connection is opened for
+//! this purpose.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +14,8 @@ use crate::time::Millis;
 /// How long a claim lasts after the feed's latest send.
 const CLAIMED_FOR: Duration = Duration::from_secs(10);
 
-/// The busy feed of each connection of one source, and when it last sent.
+/// For each claimed connection of one source, the feed that has claimed it and the time of that
+/// feed's latest send.
 #[derive(Debug, Default)]
 pub(crate) struct SendClaims(BTreeMap<ConnId, (FeedId, Millis)>);
 

@@ -1,9 +1,10 @@
-//! A stop that the feed cannot be sure to find again, because retention removes its evidence.
+//! A stop that stays in force until a resume proves that its cause is gone.
 //!
-//! An ordinary resume lets the saved delta decide when nothing is left to compare. After one of
-//! these stops it needs proof, and without proof the stop and its policy apply again.
+//! When retention has left no messages to compare, an ordinary resume trusts the saved offset map.
+//! That would be wrong after the feed has seen a divergence or a loss, because retention may have
+//! removed only the evidence. Without proof, the feed therefore applies the stop's policy again.
 
-use super::parts::Parts;
+use super::parts::FeedConfig;
 use crate::statefile::control::StopCause;
 use crate::statefile::markers::{is_acked_loss, mark_acked_loss};
 use crate::status::reason::{self, Reason};
@@ -12,17 +13,21 @@ use crate::status::reason::{self, Reason};
 pub(super) struct OpenStop {
     pub cause: StopCause,
     pub detail: String,
-    /// The operator has restarted the source since. A start of the daemon does not count.
+    /// Whether the operator has used the `restart` command since the stop. A restart of the daemon
+    /// does not count.
     pub is_restarted: bool,
 }
 
-/// Marks the detail of a divergence as a loss if the destination's `end` is below `known`, the
-/// offset up to which it had acknowledged messages.
-pub(super) fn with_loss(detail: String, end: u64, known: u64) -> String {
-    if end >= known {
+/// Marks the detail of a divergence as a loss if the destination's `end` is below `expected_end`,
+/// the offset up to which it had acknowledged messages.
+pub(super) fn with_loss(detail: String, end: u64, expected_end: u64) -> String {
+    if end >= expected_end {
         return detail;
     }
-    mark_acked_loss(detail, &format!("the destination ends at offset {end}, expected {known}"))
+    mark_acked_loss(
+        detail,
+        &format!("the destination ends at offset {end}, expected {expected_end}"),
+    )
 }
 
 /// Chooses the advice for a divergence, which differs if acknowledged messages were lost.
@@ -35,25 +40,30 @@ impl OpenStop {
         OpenStop { cause, detail, is_restarted: false }
     }
 
-    /// The destination is empty and ends at 0, although the copy ended at `known`.
-    pub fn purged(parts: &Parts, known: u64) -> OpenStop {
-        let (name, partition) = (&parts.topic.downstream, parts.partition);
-        let or_expired =
-            if known == 1 { ", or retention removed the partition's only message" } else { "" };
+    /// The stop for a destination partition that ends at offset 0, although the copy ended at
+    /// `expected_end`.
+    pub fn purged(config: &FeedConfig, expected_end: u64) -> OpenStop {
+        let (name, partition) = (&config.topic.downstream, config.partition);
+        let or_expired = if expected_end == 1 {
+            ", or retention removed the partition's only message"
+        } else {
+            ""
+        };
         let detail = format!(
             "destination {name} was purged or lost everything{or_expired}: the copy of partition \
-             {partition} ended at offset {known} and is empty now"
+             {partition} ended at offset {expected_end} and is empty now"
         );
         OpenStop::new(StopCause::DestinationLost, detail)
     }
 
-    /// The destination has skipped to offset `first`, and has no older message.
-    pub fn crashed(parts: &Parts, known: u64, first: u64) -> OpenStop {
-        let (name, partition) = (&parts.topic.downstream, parts.partition);
+    /// The stop for a destination partition whose oldest message is at offset `first`, above the
+    /// end `expected_end` of the copy. A crash can leave a partition so.
+    pub fn crashed(config: &FeedConfig, expected_end: u64, first: u64) -> OpenStop {
+        let (name, partition) = (&config.topic.downstream, config.partition);
         let detail = format!("destination {name} crashed and may have lost everything");
         let extent = format!(
-            "the copy of partition {partition} ended at offset {known}, and no message is below \
-             offset {first}"
+            "the copy of partition {partition} ended at offset {expected_end}, and no message is \
+             below offset {first}"
         );
         OpenStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
     }
@@ -68,7 +78,8 @@ impl OpenStop {
     pub fn is_over(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
         match self.cause {
             StopCause::HistoryLost => has_match,
-            // A foreign message in the place of a lost copy leaves the end where it was.
+            // The right end offset alone proves nothing, because another producer's message may
+            // have taken the place of a lost copy.
             StopCause::Diverged => has_match || (is_at_end && (is_proven || self.is_restarted)),
             StopCause::DestinationLost => has_match || is_at_end,
         }

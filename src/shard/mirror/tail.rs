@@ -1,18 +1,21 @@
-//! The step of resume that finds the destination's last message, and a hole that the map lacks.
+//! The step of resume that finds the destination's last message, and any *hole* before it that the
+//! offset map does not have yet. A hole is a range of offsets that the server has skipped.
 //!
 //! After a crash a server may report an end whose messages it has lost, so the last message that is
 //! stored decides. Its next append then skips offsets. A feed saves each hole before it sends
 //! again, so only the last record can follow a hole that is not in the map.
 //!
-//! A partition without any message was trimmed, and continues at the end that it reports. If its
-//! next append skips offsets instead, a crash may have emptied it. The copies then count as lost,
-//! unless the topic's retention explains their absence.
+//! A partition without any message is assumed to have been emptied by retention, and to continue at
+//! the end that it reports. If its next append skips offsets instead, a crash may have emptied it.
+//! The copies then count as lost, unless the topic's retention explains their absence.
 
-use super::parts::{Flow, Parts, hold, records_of};
+use std::ops::ControlFlow::Continue;
+
+use super::checkpoint::MirrorCheckpoint;
+use super::parts::{Flow, PartitionQuery, records_of, retry_later};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::{LastBelow, is_first_after_crash};
-use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
@@ -23,16 +26,19 @@ pub(super) struct Tail {
     pub hole: Option<Hole>,
 }
 
-/// The last record begins at offset `to`, above the known end, and no message is right below it.
+/// A hole before the destination's last record. That record begins at offset `to`, which is above
+/// the expected end, and no message is right below it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hole {
     /// The older messages end at offset `from`.
     Between { from: u64, to: u64 },
-    /// There is no older message, and the feed has sent none since the known end.
+    /// The log has no older message, and no copy is missing between the expected end and the hole.
     First { to: u64 },
-    /// There is no older message, although copies were acked and the topic has no retention.
+    /// The log has no older message, although copies were acked and retention cannot have removed
+    /// them.
     Lost { to: u64 },
-    /// There is no older message, but retention may have removed copies that no save has counted.
+    /// The log has no older message. This may not be a hole at all: the offsets below may be copies
+    /// that were acked after the last save, and that retention has removed.
     Possible { to: u64 },
 }
 
@@ -48,38 +54,46 @@ impl Hole {
 
 /// What the feed knows before it reads the tail.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Expected {
-    /// The end that belongs to the position; `None` for a new copy.
+pub(super) struct ExpectedTail {
+    /// The offset at which the destination should end, or `None` for a new copy.
     pub end: Option<u64>,
-    /// Every ack is counted in `end`, which a loaded position cannot promise.
+    /// Whether `end` includes every ack. A position that was loaded from disk may be older than the
+    /// last acks.
     pub is_current: bool,
-    /// Retention can have removed messages.
+    /// Whether retention can have removed messages from the destination.
     pub has_retention: bool,
+}
+
+pub(super) enum TailStep {
+    Poll(PartitionQuery),
+    Found(Tail),
 }
 
 #[derive(Debug)]
 pub(super) struct TailSearch {
-    expected: Expected,
+    expected: ExpectedTail,
     end: u64,
-    /// Where the last record begins, once it is known.
+    /// The first offset of the last record, if that is above the expected end, so that a hole may
+    /// precede it.
     base: Option<u64>,
     search: LastBelow,
-    /// Where the record begins that the search has found last.
+    /// The first offset of the record that the latest successful poll returned.
     found: Option<u64>,
 }
 
 impl TailSearch {
-    /// Takes the poll of the last message.
-    pub fn new(polled: &Polled, expected: Expected) -> Flow<TailSearch> {
+    /// Starts the search from the reply to a poll for the destination's last message.
+    pub fn new(polled: &Polled, expected: ExpectedTail) -> Flow<TailSearch> {
         let records = records_of(polled)?;
         let end = end_of_last_poll(polled, &records);
         let limit = if records.is_empty() { end } else { 0 };
         let search = LastBelow::new(limit, expected.end.unwrap_or(0));
         let found = records.last().map(Record::base_offset);
-        Ok(TailSearch { expected, end, base: None, search, found })
+        Continue(TailSearch { expected, end, base: None, search, found })
     }
 
-    /// The end as the server reports it, until the first [`TailSearch::advance`].
+    /// The destination's end. Before the first [`TailSearch::advance`], it is the end that the
+    /// server reported, which may be too high after a crash.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -88,42 +102,42 @@ impl TailSearch {
         let (records, end) = (records_of(polled)?, end_of_empty_reply(polled));
         if end < self.end {
             let detail = format!("the destination ended at offset {}, and now at {end}", self.end);
-            return hold(reason::DESTINATION_NOT_READY, detail);
+            return retry_later(reason::DESTINATION_NOT_READY, detail);
         }
         match self.search.handle_reply(records.first().map(Record::first_offset)) {
             Ok(true) => self.found = records.first().map(Record::base_offset),
             Ok(false) => {}
-            Err(detail) => return hold(reason::DESTINATION_NOT_READY, detail),
+            Err(detail) => return retry_later(reason::DESTINATION_NOT_READY, detail),
         }
-        Ok(())
+        Continue(())
     }
 
-    /// Sends the next poll, or returns the result.
-    pub fn advance(&mut self, parts: &mut Parts, ctx: &mut Ctx<'_>) -> Option<Tail> {
-        let known = self.expected.end.unwrap_or(u64::MAX);
+    /// Returns the next poll to send, or the tail once it is known.
+    pub fn advance(&mut self, checkpoint: &MirrorCheckpoint) -> TailStep {
+        let expected_end = self.expected.end.unwrap_or(u64::MAX);
         if self.base.is_none() && self.search.probe().is_none() {
             self.end = self.search.end().unwrap_or(self.end);
-            self.base = self.found.filter(|base| *base > known);
-            self.search = LastBelow::new(self.base.unwrap_or(0), known);
+            self.base = self.found.filter(|base| *base > expected_end);
+            self.search = LastBelow::new(self.base.unwrap_or(0), expected_end);
         }
         if let Some(offset) = self.search.probe() {
-            parts.poll(ctx, Purpose::Tail, PollFrom::Offset(offset), 1);
-            return None;
+            return TailStep::Poll(PartitionQuery::one(Purpose::Tail, PollFrom::Offset(offset)));
         }
-        let Expected { is_current, has_retention, .. } = self.expected;
-        let lacks_copies = !has_retention && parts.ledger.has_copies();
+        let ExpectedTail { is_current, has_retention, .. } = self.expected;
+        let lacks_copies = !has_retention && checkpoint.has_copies();
         let hole = self.base.and_then(|to| match self.search.end() {
             Some(from) => (from < to).then_some(Hole::Between { from, to }),
             None if lacks_copies && (is_current || is_first_after_crash(to)) => {
                 Some(Hole::Lost { to })
             }
-            // Retention has removed the sole message.
-            None if to == 1 && parts.ledger.sole_message().is_some() => None,
-            None if is_current || (known == 0 && is_first_after_crash(to)) => {
+            // This is no hole: offset 0 held the only earlier message, and retention has removed
+            // it.
+            None if to == 1 && checkpoint.sole_message().is_some() => None,
+            None if is_current || (expected_end == 0 && is_first_after_crash(to)) => {
                 Some(Hole::First { to })
             }
             None => Some(Hole::Possible { to }),
         });
-        Some(Tail { end: self.end, hole })
+        TailStep::Found(Tail { end: self.end, hole })
     }
 }

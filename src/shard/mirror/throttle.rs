@@ -1,29 +1,33 @@
 //! Paces the polls of a source with `max_bytes_per_second`.
 //!
-//! The control thread gives each shard a part of the limit, which fills that shard's [`Bucket`].
-//! Before a poll, a feed's [`Throttle`] books the expected bytes, and the poll goes out once the
-//! bucket has covered all earlier bookings. Feeds therefore take turns, and a message of any size
-//! passes. The reply corrects the booking, so the later polls wait for what was really read.
+//! The control thread gives each shard a part of the limit, which fills that shard's token
+//! [`Bucket`]. Before a poll, a feed's [`Throttle`] books the expected bytes, and the poll goes out
+//! once the bucket has covered all earlier bookings. Feeds therefore take turns, and a message of
+//! any size can pass. The reply corrects the booking, so that later polls wait for what was really
+//! read.
 
 use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The bucket saves up, and one poll asks for, at most the allowance of this time. A waiting feed
-/// also looks again this often, because a correction or a new rate may have shortened its wait.
-const SLICE: Duration = Duration::from_millis(250);
-/// A feed that has not asked for this long has lost its place, and no longer shows as throttled.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The bucket holds at most the bytes of this much time, and one poll asks for no more. A waiting
+/// feed also checks again this often, because a corrected booking or a new rate may have shortened
+/// its wait.
+const BURST_TIME: Duration = Duration::from_millis(250);
+/// A feed that has not asked to poll for this long loses its booking, and no longer shows as
+/// throttled.
+const BOOKING_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The allowance of one source on one shard.
+/// The token bucket of one source on one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Bucket {
     /// Bytes per second.
     rate: u64,
     filled_at: Millis,
-    /// The sum of the allowance so far, less the corrections, in thousandths of a byte.
+    /// The total that the rate has supplied so far, corrected by what replies really had, in
+    /// thousandths of a byte.
     supplied: i128,
-    /// The sum of the bookings so far, in the same unit.
+    /// The total that feeds have booked so far, in thousandths of a byte.
     booked: i128,
 }
 
@@ -38,7 +42,7 @@ impl Bucket {
     }
 
     fn slice(&self) -> i128 {
-        i128::from(self.rate) * SLICE.as_millis() as i128
+        i128::from(self.rate) * BURST_TIME.as_millis() as i128
     }
 
     fn fill(&mut self, now: Millis) {
@@ -52,36 +56,37 @@ impl Bucket {
         u64::try_from((self.supplied - self.booked) / 1000).unwrap_or(0)
     }
 
-    /// The bytes of one turn. Turns shrink as the queue grows, so that a round of a thousand feeds
-    /// takes seconds.
+    /// The bytes that a feed may book at a time. The amount shrinks as the queue grows, so that
+    /// even a thousand feeds each get a turn within seconds.
     fn turn_size(&self) -> u64 {
         let (slice, queued) = (self.slice() as f64, (self.booked - self.supplied).max(0) as f64);
         ((slice / (1.0 + queued / slice).powi(2) / 1000.0) as u64).max(1)
     }
 
-    /// How long until the bookings up to `place` are covered, at most [`SLICE`].
-    fn wait_for(&self, place: i128) -> Duration {
-        let millis = (place - self.supplied) / i128::from(self.rate.max(1)) + 1;
-        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(SLICE)
+    /// How long until the bookings up to `booked_before` are covered, at most [`BURST_TIME`].
+    fn wait_for(&self, booked_before: i128) -> Duration {
+        let millis = (booked_before - self.supplied) / i128::from(self.rate.max(1)) + 1;
+        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(BURST_TIME)
     }
 }
 
 /// The poll that a feed would send without a limit, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Demand {
-    /// What the poll could bring.
+pub(super) struct PollDemand {
+    /// The most bytes that the reply could have.
     pub most: u64,
-    /// What upstream is known to hold of that.
+    /// The bytes that upstream is known to have ready.
     pub known: u64,
-    /// The estimate for one message.
+    /// The estimated bytes of one message.
     pub message: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Ticket {
-    /// The sum of the earlier bookings.
-    place: i128,
-    /// The booked bytes, or `None` for a turn that the feed sits out.
+struct Booking {
+    /// The total of all earlier bookings. The poll may go out once the bucket has supplied that
+    /// much.
+    booked_before: i128,
+    /// The booked bytes, or `None` if the feed skips this turn to pay back an earlier excess.
     bytes: Option<u64>,
 }
 
@@ -89,14 +94,14 @@ struct Ticket {
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     pub is_on: bool,
-    /// A rate for the bucket, which the feed's next turn passes on.
+    /// A new rate from the control thread. The feed's next turn passes it to the bucket.
     pub new_rate: Option<u64>,
-    /// A lookup has shown a new message, which the reader does not know of.
+    /// Whether a topic lookup has shown a new message that the reader does not know of yet.
     pub expects_message: bool,
-    ticket: Option<Ticket>,
+    booking: Option<Booking>,
     asked_at: Millis,
     waited_at: Option<Millis>,
-    /// The booking of the poll in flight.
+    /// The bytes that were booked for the poll in flight.
     in_flight: u64,
     /// Bytes that large messages took beyond the feed's share. It skips turns to pay them back.
     excess: u64,
@@ -104,65 +109,73 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// How many messages the next poll may ask for, or when to ask again.
-    pub fn admit(&mut self, bucket: &mut Bucket, now: Millis, it: Demand) -> Result<u64, Millis> {
+    /// Returns how many messages the next poll may ask for, or else the time at which to ask again.
+    pub fn admit(
+        &mut self,
+        bucket: &mut Bucket,
+        now: Millis,
+        demand: PollDemand,
+    ) -> Result<u64, Millis> {
         bucket.fill(now);
-        if now.since(std::mem::replace(&mut self.asked_at, now)) > PATIENCE {
-            self.ticket = None;
+        if now.since(std::mem::replace(&mut self.asked_at, now)) > BOOKING_LIFETIME {
+            self.booking = None;
         }
-        // Ends because only a queue makes a feed sit out, and a queue also makes it wait.
+        // The loop ends: a feed skips a turn only while others are queued, and then it also has to
+        // wait.
         let wait = loop {
             if bucket.rate == 0 {
-                break SLICE;
+                break BURST_TIME;
             }
-            let ticket = self.ticket.unwrap_or_else(|| self.book(bucket, it));
-            self.ticket = Some(ticket);
-            match ticket.bytes {
-                _ if bucket.supplied < ticket.place => break bucket.wait_for(ticket.place),
-                Some(bytes) => return Ok((bytes / it.message.max(1)).max(1)),
-                None => self.ticket = None,
+            let booking = self.booking.unwrap_or_else(|| self.book(bucket, demand));
+            self.booking = Some(booking);
+            match booking.bytes {
+                _ if bucket.supplied < booking.booked_before => {
+                    break bucket.wait_for(booking.booked_before);
+                }
+                Some(bytes) => return Ok((bytes / demand.message.max(1)).max(1)),
+                None => self.booking = None,
             }
         };
         self.waited_at = Some(now);
         Err(now + wait)
     }
 
-    fn book(&mut self, bucket: &mut Bucket, demand: Demand) -> Ticket {
-        let place = bucket.booked;
+    fn book(&mut self, bucket: &mut Bucket, demand: PollDemand) -> Booking {
+        let booked_before = bucket.booked;
         self.turn_size = bucket.turn_size();
-        if self.excess >= self.turn_size && bucket.supplied < place {
+        if self.excess >= self.turn_size && bucket.supplied < booked_before {
             self.excess -= self.turn_size;
-            return Ticket { place, bytes: None };
+            return Booking { booked_before, bytes: None };
         }
         // A poll that expects nothing books only spare bytes, or idle feeds would fill the queue.
         let known = demand.known.max(if self.expects_message { demand.message } else { 0 });
         let wanted = known.max(bucket.spare()).min(demand.most).min(self.turn_size);
         let bytes = wanted.max(known.min(demand.message));
         bucket.booked += thousandths(bytes);
-        Ticket { place, bytes: Some(bytes) }
+        Booking { booked_before, bytes: Some(bytes) }
     }
 
-    /// The poll has gone out.
+    /// Records that the admitted poll was sent.
     pub fn handle_poll(&mut self) {
-        self.in_flight = self.ticket.take().and_then(|ticket| ticket.bytes).unwrap_or(0);
+        self.in_flight = self.booking.take().and_then(|booking| booking.bytes).unwrap_or(0);
         self.expects_message = false;
     }
 
-    /// Its reply had this many bytes that count.
+    /// Corrects the booking of the poll in flight to the `bytes` that its reply really had.
     pub fn handle_reply(&mut self, bucket: &mut Bucket, now: Millis, bytes: u64) {
         bucket.fill(now);
         bucket.supplied += thousandths(std::mem::take(&mut self.in_flight)) - thousandths(bytes);
         self.excess = bytes.saturating_sub(self.turn_size);
     }
 
-    /// Whether the limit has delayed a poll just now.
+    /// Whether the rate limit has delayed a poll of this feed recently.
     pub fn is_holding(&self, now: Millis) -> bool {
-        self.waited_at.is_some_and(|at| now.since(at) <= PATIENCE)
+        self.waited_at.is_some_and(|at| now.since(at) <= BOOKING_LIFETIME)
     }
 
     /// Whether the feed waits for its turn.
     pub fn is_queued(&self) -> bool {
-        self.ticket.is_some()
+        self.booking.is_some()
     }
 }
 
@@ -189,7 +202,8 @@ mod tests {
                     replies.push((now, index, bytes));
                 }
                 let known = if *size == 0 { 0 } else { 8 << 20 };
-                let demand = Demand { most: 8 << 20, known, message: (*size + *size / 4).max(64) };
+                let demand =
+                    PollDemand { most: 8 << 20, known, message: (*size + *size / 4).max(64) };
                 match throttle.admit(&mut bucket, Millis(now), demand) {
                     Ok(count) => {
                         throttle.handle_poll();
@@ -241,7 +255,7 @@ mod tests {
     #[test]
     fn nothing_passes_without_a_rate_and_an_old_place_is_not_kept() {
         let (mut bucket, demand) =
-            (Bucket::default(), Demand { most: 900, known: 900, message: 9 });
+            (Bucket::default(), PollDemand { most: 900, known: 900, message: 9 });
         let [mut one, mut other] = [(); 2].map(|()| Throttle::default());
         assert_eq!(one.admit(&mut bucket, Millis(0), demand), Err(Millis(250)));
         assert!(one.is_holding(Millis(900)) && !one.is_holding(Millis(1100)));

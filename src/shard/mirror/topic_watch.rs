@@ -20,7 +20,8 @@ use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::ingest::iggy::{ACTIVE_FOR, Reader};
 use crate::time::Millis;
 
-/// The pause after a lookup is this many times as long as the time since the stream's last change.
+/// After a stream has changed, its topics are looked up less and less often: each pause is this
+/// many times the time since the change.
 const BACK_OFF: u32 = 8;
 /// A topic that a listing shows as changed is looked up for at most this long, because a server's
 /// partition counts may lag its topic counts.
@@ -30,7 +31,7 @@ const CHANGED_FOR: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WatchPolicy {
     pub pace: IdlePace,
-    /// The control thread reports the streams that change.
+    /// Whether the control thread's summary currently reports which streams change.
     pub is_summarized: bool,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct TopicTotals {
 
 /// The reply to a lookup.
 #[derive(Debug)]
-struct Lookup {
+struct LatestLookup {
     replied_at: Millis,
     totals: TopicTotals,
     partitions: Vec<PartitionInfo>,
@@ -52,16 +53,16 @@ struct Lookup {
 
 #[derive(Debug, Default)]
 pub(super) struct TopicWatch {
-    /// The feeds that rely on this watch.
+    /// The idle feeds that wait for this watch to wake them.
     pub idle: BTreeSet<FeedId>,
     pub next_at: Millis,
     /// When the lookup in flight was sent.
     asked_at: Option<Millis>,
-    latest: Option<Lookup>,
+    latest: Option<LatestLookup>,
     /// The totals in the latest listing or lookup.
     totals: Option<TopicTotals>,
-    /// A listing or a wait has shown a change of this very topic at the start of this period.
-    /// Lookups follow until the partitions account for the change, or the period is over.
+    /// Set when a listing or a wait has shown that this topic has changed. Lookups are repeated
+    /// until they show which partitions have changed, or until the period ends.
     changed: Option<Range<Millis>>,
     /// When a summary last showed a change somewhere in the topic's stream.
     stream_changed_at: Millis,
@@ -76,7 +77,7 @@ impl TopicTotals {
     }
 }
 
-impl Lookup {
+impl LatestLookup {
     fn partition(&self, id: u32) -> Option<&PartitionInfo> {
         let at_index = self.partitions.get(id as usize).filter(|row| row.id == id);
         at_index.or_else(|| self.partitions.iter().find(|row| row.id == id))
@@ -92,7 +93,8 @@ impl TopicWatch {
         self.asked_at.is_some()
     }
 
-    /// Whether the topic itself is known to have changed, so that a listing would tell nothing.
+    /// Whether the topic is already known to have changed, so that listing its stream would add
+    /// nothing.
     pub fn is_changed(&self) -> bool {
         self.changed.is_some()
     }
@@ -135,7 +137,8 @@ impl TopicWatch {
         }
     }
 
-    /// The answer to a wait may have left out partitions of this topic that have messages.
+    /// Makes a lookup due, because the answer to a wait may have left out partitions that have new
+    /// messages.
     pub fn handle_incomplete_wait(&mut self, now: Millis, feed: FeedId) {
         self.idle.insert(feed);
         self.changed = Some(now..now);
@@ -145,7 +148,8 @@ impl TopicWatch {
     /// Takes the topic's entry in a listing, if it has one, and makes a lookup due if it differs.
     pub fn handle_listed(&mut self, now: Millis, totals: Option<TopicTotals>) {
         if !self.idle.is_empty() && (totals.is_none() || totals != self.totals) {
-            // A topic's first listing leads to one lookup, for messages since its last poll.
+            // The first listing has nothing to compare with. Look the topic up once, in case
+            // messages have arrived since its last poll.
             let period = if self.totals.is_some() { CHANGED_FOR } else { Duration::ZERO };
             self.totals = totals;
             self.changed = Some(now..now + period);
@@ -181,7 +185,8 @@ impl TopicWatch {
         self.changed.take_if(|period| asked_at >= period.start && now >= period.end);
         let is_recent = now.since(self.stream_changed_at) < Duration::from_secs(1);
         if info.is_some() && !is_consistent && is_recent {
-            // The partitions' counts lag the topic's, and no later summary will show the change.
+            // The partitions' counts do not include the change yet. Keep looking, because no later
+            // summary will show it again.
             self.changed.get_or_insert(now..now + CHANGED_FOR);
         }
         match info {
@@ -201,7 +206,7 @@ impl TopicWatch {
 
     fn remember(&mut self, now: Millis, info: TopicInfo, is_consistent: bool) {
         let totals = TopicTotals::of(&info);
-        let has_grown = |seen: &Lookup| {
+        let has_grown = |seen: &LatestLookup| {
             let mut rows = seen.partitions.iter().zip(&info.partitions);
             rows.any(|(before, after)| after.end() > before.end())
         };
@@ -213,7 +218,7 @@ impl TopicWatch {
         if is_consistent {
             self.totals = Some(totals);
         }
-        self.latest = Some(Lookup { replied_at: now, totals, partitions: info.partitions });
+        self.latest = Some(LatestLookup { replied_at: now, totals, partitions: info.partitions });
     }
 }
 

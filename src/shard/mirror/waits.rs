@@ -5,8 +5,9 @@
 //! and the others wait again. A feed that joins replaces the wait. Groups that the server has no
 //! room for, or whose waits keep failing, are left to the lookups of [`super::watch`].
 //!
-//! An answer may name only one of many partitions with messages, so a lookup follows it. Only a
-//! wait that lasts confirms the ends of the others. A feed without such a wait polls now and then.
+//! An answer may name only one of several partitions that have new messages, so a topic lookup
+//! follows it. The ends of the other partitions count as confirmed only by a wait that has lasted.
+//! A feed whose end is not confirmed in that way polls now and then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,19 +26,19 @@ use crate::time::Millis;
 const GROUPS_PER_CONNECTION: usize = 48;
 /// A waiting feed whose end no wait confirms polls every [`IdlePace::poll`]. Beside a busy
 /// partition it polls this many times as often, because the answers may be hiding its messages.
-const BESIDE_BUSY: u32 = 5;
-/// A wait costs the server a read for each partition, so a group's waits start this much apart for
-/// each of them. They are never further apart than [`RETRY`].
+const POLL_FACTOR_BESIDE_BUSY: u32 = 5;
+/// The minimum time between two waits of a group, for each of its partitions, because a wait costs
+/// the server one read per partition. The total is capped at [`RETRY`].
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
-/// After so many consecutive failures a group does not wait for [`SUSPENSION`].
-const TRIES: u32 = 3;
+/// After this many failed waits in a row, a group stops using waits for [`SUSPENSION`].
+const MOST_FAILURES: u32 = 3;
 const SUSPENSION: Duration = Duration::from_secs(30);
 
 type GroupKey = (ConnId, TopicName);
 
 #[derive(Debug, Default)]
 pub(super) struct Waits {
-    groups: BTreeMap<GroupKey, Group>,
+    groups: BTreeMap<GroupKey, WaitGroup>,
     /// The groups whose wait is to be started or replaced, by the earliest time for it.
     due: BTreeSet<(Millis, GroupKey)>,
     in_flight: BTreeMap<WaitId, GroupKey>,
@@ -47,33 +48,34 @@ pub(super) struct Waits {
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct WaitGroup {
     /// The waiting feeds and the offsets that they wait for. Two feeds may copy one partition.
     feeds: BTreeMap<(u32, FeedId), u64>,
-    /// It has a wait in flight or due.
+    /// Whether the group has a wait in flight or due.
     is_active: bool,
     pace: IdlePace,
     wait: Option<WaitId>,
     started_at: Millis,
     /// The earliest start of the next wait.
     next_at: Millis,
-    /// How many waits were started. Each begins at another partition.
+    /// The number of waits so far. It rotates the order of the partitions in the request.
     started: usize,
     failures: u32,
     suspended_until: Millis,
 }
 
 impl Waits {
-    /// Lets a quiet feed wait. Returns false if its group cannot.
+    /// Adds an idle feed to the wait of its group. Returns false if the group cannot use waits at
+    /// the moment.
     pub fn join(&mut self, now: Millis, feed: &Watched<'_>, pace: IdlePace) -> bool {
         let parts = &*feed.parts;
-        let key = (parts.up, parts.topic.upstream.clone());
+        let key = (parts.upstream.conn(), parts.config.topic.upstream.clone());
         let group = self.groups.entry(key.clone()).or_default();
         if now < group.suspended_until {
             return false;
         }
         if !group.is_active {
-            let load = self.load.entry(parts.up).or_default();
+            let load = self.load.entry(parts.upstream.conn()).or_default();
             if *load >= GROUPS_PER_CONNECTION {
                 return false;
             }
@@ -81,8 +83,8 @@ impl Waits {
             group.is_active = true;
         }
         group.pace = pace;
-        let offset = parts.reader.awaited_offset();
-        if group.feeds.insert((parts.partition, parts.id), offset) != Some(offset) {
+        let offset = parts.upstream.reader().awaited_offset();
+        if group.feeds.insert((parts.config.partition, parts.config.id), offset) != Some(offset) {
             self.due.insert((group.next_at, key));
         }
         true
@@ -123,7 +125,8 @@ impl Waits {
         let (id, targets) = (WaitId(self.last_id), group.targets());
         let pause = PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
         group.next_at = cx.now + pause.clamp(Duration::from_millis(1), RETRY);
-        (group.wait, group.started_at) = (Some(id), cx.now);
+        group.wait = Some(id);
+        group.started_at = cx.now;
         group.started += 1;
         let wait = Wait { id, topic: key.1.clone(), targets, duration: group.pace.wait() };
         cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
@@ -143,18 +146,20 @@ impl Waits {
         let (is_answered, is_lost) = (waited.is_ok(), waited == Err(Failure::Lost));
         let lacks_room = waited == Err(Failure::Refused(ServerError::TOO_MANY_POLLS));
         let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
-        let is_refused = findings.values().any(|it| matches!(it, Finding::Refused(_)));
+        let is_refused = findings.values().any(|finding| matches!(finding, Finding::Refused(_)));
         group.failures =
             if (is_answered && !is_refused) || is_lost { 0 } else { group.failures + 1 };
-        if group.failures >= TRIES || lacks_room {
-            (group.failures, group.suspended_until) = (0, cx.now + SUSPENSION);
+        if group.failures >= MOST_FAILURES || lacks_room {
+            group.failures = 0;
+            group.suspended_until = cx.now + SUSPENSION;
         }
         let goes_on = is_answered && cx.now >= group.suspended_until;
         let (now, asked_at) = (cx.now, group.started_at);
         let has_messages = findings.values().any(|finding| *finding == Finding::Messages);
-        let confirm_within = group.pace.poll() / if has_messages { BESIDE_BUSY } else { 1 };
+        let confirm_within =
+            group.pace.poll() / if has_messages { POLL_FACTOR_BESIDE_BUSY } else { 1 };
         group.wake_unless(cx, |partition, feed| {
-            let reader = &mut feed.parts.reader;
+            let reader = feed.parts.upstream.reader_mut();
             let has_to_poll = match findings.get(&partition) {
                 Some(finding) => take_finding(reader, *finding, asked_at),
                 None => reader.end_as_of().is_none_or(|at| now.since(at) > confirm_within),
@@ -163,7 +168,7 @@ impl Waits {
         });
         self.due.remove(&(group.next_at, key.clone()));
         if !has_messages {
-            // A server that does not wait must not be asked without a pause.
+            // Pause before the next wait, in case the server answers each one at once.
             group.next_at = group.started_at + RETRY;
         }
         group.wait = None;
@@ -172,8 +177,8 @@ impl Waits {
     }
 }
 
-impl Group {
-    /// The feeds for which `waits` is false leave, and poll by themselves again.
+impl WaitGroup {
+    /// Removes the feeds for which `waits` returns false, and makes them poll again.
     fn wake_unless(
         &mut self,
         cx: &mut WatchCtx<'_>,
@@ -181,19 +186,20 @@ impl Group {
     ) {
         self.feeds.retain(|&(partition, id), _| {
             let Some(mut feed) = cx.feed(id) else { return false };
-            if !feed.parts.reader.is_parked() {
+            if !feed.parts.upstream.reader().is_parked() {
                 return false;
             }
             let stays = waits(partition, &mut feed);
             if !stays {
-                feed.parts.reader.nudge();
+                feed.parts.upstream.reader_mut().nudge();
                 cx.ready.push_back(id);
             }
             stays
         });
     }
 
-    /// Each partition once. A server may leave out the last ones, so the first one changes.
+    /// The partitions to wait for, each once and with its offset. The order rotates, because a
+    /// server may leave the last ones out of its answer.
     fn targets(&self) -> Vec<(u32, u64)> {
         let mut targets: Vec<_> = self.feeds.iter().map(|(key, offset)| (key.0, *offset)).collect();
         targets.sort_unstable();
@@ -204,11 +210,12 @@ impl Group {
     }
 }
 
-/// Returns whether the reader has to poll.
+/// Applies a wait's finding about one partition to its reader, and returns whether the reader has
+/// to poll.
 fn take_finding(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
     match finding {
         Finding::Messages => {
-            // The feed does not wait again before a poll has read or disproved them.
+            // Record that new messages exist, so that the feed polls before it waits again.
             reader.saw_end(reader.cursor().saturating_add(1));
             true
         }

@@ -1,7 +1,8 @@
 //! Watches the idle partitions of a topic together, so that they need not be polled one by one.
 //!
 //! Where the server can announce new messages, the partitions wait for that ([`Waits`]). Otherwise
-//! each level tells where to look at the next, and the smallest request is the most frequent one:
+//! a cheap request that covers many topics runs often, and shows where a more detailed one is
+//! needed:
 //!
 //! ```text
 //! summary of all streams ─▶ listing of a stream ─▶ lookup of a topic ─▶ poll of a partition
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::parts::Parts;
+use super::parts::{FeedConfig, FeedParts};
 use super::topic_watch::{TopicTotals, TopicWatch, WatchPolicy};
 use super::waits::Waits;
 use crate::batch::{FeedId, SourceKey, TopicName};
@@ -34,15 +35,16 @@ use crate::time::Millis;
 
 /// A request that is due but cannot be sent is tried again after this time.
 pub(super) const RETRY: Duration = Duration::from_millis(50);
-/// A feed that has had no reply for this long, and is not watched, has a stale lag.
+/// The lag of a feed counts as stale if the feed is not watched and has had no reply for this long.
 const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
 /// At most this many lookups for stale lags are sent per [`RETRY`]. The others take their turn.
 const LAG_LOOKUPS_AT_ONCE: usize = 12;
-/// However often callers ask for [`IdleEvent::RenewEnds`], an end that is this young is kept.
+/// [`IdleEvent::RenewEnds`] does not renew an end offset that was confirmed within this time.
 pub(crate) const RENEW_AT_MOST_EVERY: Duration = Duration::from_millis(250);
-/// A stream is listed if that saves more than this many lookups.
+/// A stream's topics are listed in one request if that replaces more than this many lookups.
 const FEW_TOPICS: usize = 4;
-/// Listings are another [`RETRY`] apart for each this many topics, because the cost grows too.
+/// The pause between two listings of a stream grows by [`RETRY`] for every this many topics,
+/// because a longer listing costs the server more.
 const LISTED_AT_ONCE: u32 = 256;
 /// The initial reply limit of a listing, enough for about 2,000 topics.
 const LIST_REPLY: u64 = 1 << 20;
@@ -58,49 +60,53 @@ type StreamKey = (SourceKey, Arc<str>);
 /// What the control thread tells a shard about the idle partitions of one mirror.
 #[derive(Clone, Debug)]
 pub(crate) enum IdleEvent {
-    /// The source starts with this pace. It precedes the source's feeds.
+    /// How often the source's idle topics are checked. The event is sent before the source's feeds
+    /// are added.
     Pace(IdlePace),
     /// A summary shows a change in these streams. Until [`IdleEvent::SummaryLost`], every further
     /// change is reported too.
     StreamsChanged(Arc<[Arc<str>]>),
     SummaryLost,
-    /// Every idle feed whose end is older than this polls at once.
+    /// Makes every idle feed poll at once if its end offset was last confirmed longer ago than
+    /// this.
     RenewEnds(Duration),
 }
 
-/// A mirror feed as the watches see it.
+/// The parts of a mirror feed that the watches read and change.
 pub(crate) struct Watched<'a> {
-    pub(super) parts: &'a mut Parts,
+    pub(super) parts: &'a mut FeedParts,
     pub(super) is_copying: bool,
 }
 
 impl Watched<'_> {
     fn key(&self) -> TopicKey {
-        (self.parts.plan.key.clone(), self.parts.topic.upstream.clone())
+        (self.parts.config.plan.key.clone(), self.parts.config.topic.upstream.clone())
     }
 
-    /// Caught up, with nothing in flight and nothing expected soon.
+    /// Whether the feed is caught up, has nothing in flight and expects no message soon.
     pub(super) fn is_quiet(&self) -> bool {
-        let Parts { history, reader, writer, throttle, buffers, .. } = &*self.parts;
+        let FeedParts { upstream, destination, buffers, .. } = &*self.parts;
+        let reader = upstream.reader();
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying
-            && history.is_verified
+            && upstream.is_verified()
             && is_idle
-            && writer.is_empty()
-            && !throttle.is_queued()
-            // Only a poll returns the slot, which the whole daemon shares.
-            && !buffers.claims_slot()
+            && destination.writer().is_empty()
+            && !upstream.throttle().is_queued()
+            // A feed gives the oversize permit back only after a poll, and other feeds may need it.
+            && !buffers.claims_permit()
     }
 
     /// A feed that waits at the server needs lookups only after a change of its topic.
     fn needs_lookups(&self, is_changed: bool) -> bool {
-        self.parts.reader.is_idle() && (is_changed || !self.parts.reader.is_parked())
+        self.parts.upstream.reader().is_idle()
+            && (is_changed || !self.parts.upstream.reader().is_parked())
     }
 
-    /// Neither watched nor polling, so its lag is out of date.
+    /// Whether the feed's lag is out of date, because it is neither watched nor polling.
     fn has_stale_lag(&self, now: Millis) -> bool {
-        let reader = &self.parts.reader;
+        let reader = self.parts.upstream.reader();
         let is_renewing = self.is_copying && reader.is_idle() && reader.is_waiting();
         !self.is_quiet() && !is_renewing && now.since(reader.replied_at()) >= LAG_STALE_AFTER
     }
@@ -112,7 +118,7 @@ pub(crate) struct WatchCtx<'a> {
     pub feeds: &'a mut Feeds,
     pub conns: &'a mut Conns,
     pub reserve: &'a mut Reserve,
-    /// The feeds that get a turn.
+    /// The queue of feeds that will get a turn. A watch wakes a feed by adding it here.
     pub ready: &'a mut VecDeque<FeedId>,
     pub out: &'a mut Vec<Output>,
     pub draining: bool,
@@ -125,7 +131,9 @@ impl WatchCtx<'_> {
 
     /// Sends a request on a feed's upstream connection. Returns false if the reserve has no room.
     fn request(&mut self, feed: FeedId, request: Request, purpose: Purpose, limit: u64) -> bool {
-        let Some(conn) = self.feed(feed).map(|feed| feed.parts.up) else { return false };
+        let Some(conn) = self.feed(feed).map(|feed| feed.parts.upstream.conn()) else {
+            return false;
+        };
         let has_room = self.reserve.borrow_now(feed, loan_for(purpose), limit);
         if has_room {
             let waiter = Waiter { feed, round: 0, purpose };
@@ -151,7 +159,7 @@ pub(crate) struct Watches {
     /// A source without an entry has the default policy.
     policies: BTreeMap<SourceKey, WatchPolicy>,
     topics: BTreeMap<TopicKey, TopicWatch>,
-    lists: BTreeMap<StreamKey, List>,
+    lists: BTreeMap<StreamKey, StreamListing>,
     /// No watch is due before this time.
     next_at: Wake,
     lag_lookup_at: Millis,
@@ -162,17 +170,17 @@ pub(crate) struct Watches {
 }
 
 #[derive(Debug, Default)]
-struct List {
+struct StreamListing {
     is_in_flight: bool,
     requested_at: Millis,
-    /// The reply limit. Above [`LIST_MOST`] the stream is not listed.
+    /// The largest reply to accept. If it exceeds [`LIST_MOST`], the stream is no longer listed.
     limit: u64,
     failures: u32,
 }
 
-/// What has come of the wish to list a stream.
+/// The result of an attempt to request a stream's listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Listing {
+enum ListingState {
     Sent,
     /// An earlier listing is in flight, or the reserve has no room.
     Postponed,
@@ -182,15 +190,16 @@ enum Listing {
 
 /// The due topics of one stream, each with a feed whose connection is up.
 #[derive(Debug, Default)]
-struct Due {
+struct DueRequests {
     changed: Vec<(TopicKey, FeedId)>,
     quiet: Vec<(TopicKey, FeedId)>,
-    /// One of the quiet topics is not active.
+    /// Whether one of the `quiet` topics has had no recent messages.
     has_silent: bool,
 }
 
 impl Watches {
-    /// The pace of a mirror that the control thread has started.
+    /// How often the idle topics of `source` are checked, if the control thread has started that
+    /// mirror.
     pub fn pace_of(&self, source: &SourceKey) -> Option<IdlePace> {
         self.policies.get(source).map(|policy| policy.pace)
     }
@@ -199,25 +208,29 @@ impl Watches {
         self.policies.get(source).copied().unwrap_or_default()
     }
 
-    /// Watches a feed if it is quiet. Returns when it then polls by itself.
+    /// Starts watching the feed if it is idle. Returns the time at which it will poll even if no
+    /// watch wakes it.
     pub fn watch_if_quiet(&mut self, now: Millis, conns: &Conns, feed: Watched<'_>) -> Wake {
         // A poll that is due may be waiting for room on its path, and must not be put off.
-        let is_queued = conns.paths.is_queued(conns.slot(feed.parts.up).path, feed.parts.id);
+        let is_queued = conns
+            .paths
+            .is_queued(conns.slot(feed.parts.upstream.conn()).path, feed.parts.config.id);
         if !feed.is_quiet() || is_queued {
             return None;
         }
-        let pace = self.policy(&feed.parts.plan.key).pace;
-        if conns.slot(feed.parts.up).capabilities.can_wait {
-            if feed.parts.reader.reported_end() > feed.parts.reader.cursor() {
+        let pace = self.policy(&feed.parts.config.plan.key).pace;
+        if conns.slot(feed.parts.upstream.conn()).capabilities.can_wait {
+            if feed.parts.upstream.reader().reported_end() > feed.parts.upstream.reader().cursor() {
                 return None;
             }
             if self.waits.join(now, &feed, pace) {
-                feed.parts.reader.park();
+                feed.parts.upstream.reader_mut().park();
                 return Some(Millis::NEVER);
             }
         }
         let watch = self.topics.entry(feed.key()).or_insert_with(|| TopicWatch::new(now));
-        let Parts { id, partition, reader, .. } = feed.parts;
+        let FeedConfig { id, partition, .. } = &feed.parts.config;
+        let reader = feed.parts.upstream.reader_mut();
         if watch.is_ahead_of(*partition, reader) && reader.next_at() <= now + RETRY {
             return None;
         }
@@ -285,7 +298,7 @@ impl Watches {
     /// Sends the waits, lookups and listings that are due. Returns when the next ones are.
     pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
         let (waits, lookups) = (self.waits.turn(cx), self.look_up(cx));
-        // A feed that was woken just now needs a step.
+        // A feed that was just woken needs a turn, so ask to be called again at once.
         let woken = (!cx.ready.is_empty()).then_some(cx.now);
         [waits, lookups, woken].into_iter().flatten().min()
     }
@@ -312,17 +325,17 @@ impl Watches {
     fn queue_stale_lags(&mut self, cx: &mut WatchCtx<'_>) {
         let mut seen = BTreeSet::new();
         for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
-            if cx.conns.is_up(feed.parts.up)
+            if cx.conns.is_up(feed.parts.upstream.conn())
                 && feed.has_stale_lag(cx.now)
-                && self.lag_rounds.get(&feed.parts.plan.key).is_none_or(|at| *at <= cx.now)
+                && self.lag_rounds.get(&feed.parts.config.plan.key).is_none_or(|at| *at <= cx.now)
                 && seen.insert(feed.key())
             {
-                self.stale.push_back(feed.parts.id);
+                self.stale.push_back(feed.parts.config.id);
             }
         }
         for (source, _) in seen {
-            let next_round = cx.now + self.policy(&source).pace.lag_lookup();
-            self.lag_rounds.insert(source, next_round);
+            let abandon_requests = cx.now + self.policy(&source).pace.lag_lookup();
+            self.lag_rounds.insert(source, abandon_requests);
         }
     }
 
@@ -332,12 +345,15 @@ impl Watches {
             self.queue_stale_lags(cx);
         }
         for _ in 0..LAG_LOOKUPS_AT_ONCE {
-            // A topic keeps its turn while the reserve has no room.
+            // While the reserve has no memory for the reply, the topic stays at the front of the
+            // queue.
             if cx.reserve.waiting() > 0 || cx.reserve.lent() + TOPIC_REPLY > SHARD_RESERVE {
                 break;
             }
             let Some(id) = self.stale.pop_front() else { break };
-            let feed = cx.feed(id).map(|it| (it.parts.up, look_up(&it.parts.topic.upstream)));
+            let feed = cx.feed(id).map(|feed| {
+                (feed.parts.upstream.conn(), look_up(&feed.parts.config.topic.upstream))
+            });
             if let Some((_, lookup)) = feed.filter(|(up, _)| cx.conns.is_up(*up)) {
                 cx.request(id, lookup, Purpose::InactiveLookup, TOPIC_REPLY);
             }
@@ -346,19 +362,23 @@ impl Watches {
     }
 
     /// The due topics by stream. They are due again after [`RETRY`] unless a request is sent.
-    fn take_due(&mut self, cx: &mut WatchCtx<'_>) -> BTreeMap<StreamKey, Due> {
-        let mut found: BTreeMap<StreamKey, Due> = BTreeMap::new();
+    fn take_due(&mut self, cx: &mut WatchCtx<'_>) -> BTreeMap<StreamKey, DueRequests> {
+        let mut found: BTreeMap<StreamKey, DueRequests> = BTreeMap::new();
         self.next_at = None;
         for (key, watch) in self.topics.iter_mut().filter(|(_, watch)| !watch.is_in_flight()) {
             if watch.next_at <= cx.now {
                 let is_changed = watch.is_changed();
-                watch.idle.retain(|id| cx.feed(*id).is_some_and(|it| it.needs_lookups(is_changed)));
+                watch
+                    .idle
+                    .retain(|id| cx.feed(*id).is_some_and(|feed| feed.needs_lookups(is_changed)));
                 if watch.idle.is_empty() {
                     continue;
                 }
                 watch.next_at = cx.now + RETRY;
                 let is_up = |id: &&_| {
-                    cx.feed(**id).map(|it| it.parts.up).is_some_and(|up| cx.conns.is_up(up))
+                    cx.feed(**id)
+                        .map(|feed| feed.parts.upstream.conn())
+                        .is_some_and(|up| cx.conns.is_up(up))
                 };
                 if let Some(feed) = watch.idle.iter().find(is_up) {
                     let due = found.entry((key.0.clone(), key.1.stream.clone())).or_default();
@@ -372,8 +392,9 @@ impl Watches {
         found
     }
 
-    fn query_stream(&mut self, cx: &mut WatchCtx<'_>, stream: &StreamKey, mut due: Due) {
-        // A few active topics are looked up alone, so that they do not cost a listing of the rest.
+    fn query_stream(&mut self, cx: &mut WatchCtx<'_>, stream: &StreamKey, mut due: DueRequests) {
+        // If only a few topics are due, look them up one by one, because a listing would also
+        // return all the others.
         let served = of_stream(&mut self.topics, stream)
             .filter(|(_, watch)| !watch.idle.is_empty())
             .filter(|(_, watch)| due.has_silent || watch.is_active(cx.now));
@@ -381,10 +402,10 @@ impl Watches {
             && let Some(&(_, feed)) = due.quiet.first()
         {
             let listing = self.list(cx, stream, feed);
-            if listing == Listing::Sent {
+            if listing == ListingState::Sent {
                 self.schedule_listed(cx.now, stream);
             }
-            if listing != Listing::Unavailable {
+            if listing != ListingState::Unavailable {
                 due.quiet.clear();
             }
         }
@@ -395,7 +416,7 @@ impl Watches {
         }
     }
 
-    /// A listing serves every topic of its stream, so the pause of each one begins anew.
+    /// Restarts the pause of every topic of a stream, because a listing covers them all.
     fn schedule_listed(&mut self, now: Millis, stream: &StreamKey) {
         let policy = self.policy(&stream.0);
         let count = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
@@ -408,12 +429,12 @@ impl Watches {
         }
     }
 
-    fn list(&mut self, cx: &mut WatchCtx<'_>, key: &StreamKey, feed: FeedId) -> Listing {
+    fn list(&mut self, cx: &mut WatchCtx<'_>, key: &StreamKey, feed: FeedId) -> ListingState {
         let list = self.lists.entry(key.clone());
-        let list = list.or_insert(List { limit: LIST_REPLY, ..List::default() });
+        let list = list.or_insert(StreamListing { limit: LIST_REPLY, ..StreamListing::default() });
         let works = list.failures < LIST_TRIES;
         if list.limit > LIST_MOST || (!works && cx.now < list.requested_at + LIST_RETRY) {
-            return Listing::Unavailable;
+            return ListingState::Unavailable;
         }
         let request = Request::Topics { stream: key.1.clone() };
         let is_sent =
@@ -423,13 +444,14 @@ impl Watches {
             list.requested_at = cx.now;
         }
         match (works, is_sent) {
-            (false, _) => Listing::Unavailable,
-            (true, false) => Listing::Postponed,
-            (true, true) => Listing::Sent,
+            (false, _) => ListingState::Unavailable,
+            (true, false) => ListingState::Postponed,
+            (true, true) => ListingState::Sent,
         }
     }
 
-    /// Takes a reply. The caller has returned its loan.
+    /// Handles the reply to a lookup or a listing. The caller has already returned the memory
+    /// borrowed for it.
     pub fn handle_reply(
         &mut self,
         cx: &mut WatchCtx<'_>,
@@ -471,16 +493,18 @@ impl Watches {
         for id in &watch.idle {
             let Some(Watched { parts, .. }) = cx.feed(*id) else { continue };
             if let Some(info) = &info {
-                // The poll of a partition that was removed reports that.
-                let row = info.partition(parts.partition);
-                if info.created_at != parts.ledger.entry().upstream_created_at {
-                    parts.history.is_verified = false;
-                } else if row.is_some_and(|row| !watch.calls_for_poll(info, row, &parts.reader)) {
+                // If the partition is missing, wake its feed, whose poll will report the removal.
+                let row = info.partition(parts.config.partition);
+                if info.created_at != parts.checkpoint.entry().upstream_created_at {
+                    parts.upstream.require_verification();
+                } else if row
+                    .is_some_and(|row| !watch.calls_for_poll(info, row, parts.upstream.reader()))
+                {
                     continue;
                 }
             }
-            parts.throttle.expects_message = true;
-            parts.reader.nudge();
+            parts.upstream.throttle_mut().expects_message = true;
+            parts.upstream.reader_mut().nudge();
             cx.ready.push_back(*id);
         }
         watch.handle_lookup(cx.now, info, policy);
@@ -488,7 +512,7 @@ impl Watches {
     }
 }
 
-impl List {
+impl StreamListing {
     /// The topics of the stream, unless the listing has failed.
     fn handle_reply(&mut self, reply: Result<Reply, Failure>) -> Option<Vec<TopicInfo>> {
         self.is_in_flight = false;
@@ -528,10 +552,11 @@ fn of_stream<'a>(
 fn renew_ends(cx: &mut WatchCtx<'_>, source: &SourceKey, max_age: Duration) {
     let max_age = max_age.max(RENEW_AT_MOST_EVERY);
     for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
-        let is_old = feed.parts.reader.end_as_of().is_none_or(|at| cx.now.since(at) >= max_age);
-        if is_old && feed.parts.plan.key == *source && feed.is_quiet() {
-            feed.parts.reader.nudge();
-            cx.ready.push_back(feed.parts.id);
+        let is_old =
+            feed.parts.upstream.reader().end_as_of().is_none_or(|at| cx.now.since(at) >= max_age);
+        if is_old && feed.parts.config.plan.key == *source && feed.is_quiet() {
+            feed.parts.upstream.reader_mut().nudge();
+            cx.ready.push_back(feed.parts.config.id);
         }
     }
 }
@@ -542,15 +567,19 @@ fn earlier(known: Wake, at: Millis) -> Wake {
 
 fn update_lag(cx: &mut WatchCtx<'_>, key: &TopicKey, info: &TopicInfo) {
     for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
-        let Parts { plan, topic, ledger, history, partition, .. } = &*feed.parts;
-        let known = ledger.started().map_or(history.created_at(), |it| it.upstream_created_at);
+        let FeedParts { config, checkpoint, upstream, .. } = &*feed.parts;
+        let FeedConfig { plan, topic, partition, .. } = config;
+        let known = checkpoint
+            .started_entry()
+            .map_or(upstream.history().created_at(), |entry| entry.upstream_created_at);
         let is_same = (known, &plan.key, &topic.upstream) == (info.created_at, &key.0, &key.1);
         if is_same
             && feed.has_stale_lag(cx.now)
             && let Some(row) = info.partition(*partition)
         {
-            let Parts { up, reader, .. } = &mut *feed.parts;
-            let least = if cx.conns.counters_lag(*up) { reader.reported_end() } else { 0 };
+            let counters_lag = cx.conns.counters_lag(feed.parts.upstream.conn());
+            let reader = feed.parts.upstream.reader_mut();
+            let least = if counters_lag { reader.reported_end() } else { 0 };
             reader.saw_end(row.end().max(least));
             feed.parts.track_progress(cx.now, false);
         }

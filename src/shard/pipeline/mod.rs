@@ -426,7 +426,7 @@ impl Pipeline {
         if self.conns.handle_ping_reply(now, ticket, result.is_ok()) {
             return;
         }
-        let Some(to @ (conn, waiter)) = self.conns.take_waiter(ticket) else { return };
+        let Some((conn, waiter)) = self.conns.take_waiter(ticket) else { return };
         self.conns.end_transfer(now, conn, ticket, result.is_ok());
         let mut deliver_to_producer = |token, result: Result<Reply, Failure>| {
             if result.is_ok() {
@@ -444,7 +444,7 @@ impl Pipeline {
             }),
             Purpose::Roster | Purpose::UpstreamRoster => {
                 self.with_mirror(now, waiter.feed, out, |feed, ctx| {
-                    feed.handle_reply(ctx, to, None)
+                    feed.handle_reply(ctx, conn, waiter, None)
                 });
                 // The connection asks for the list of nodes only once, so any of its feeds may be
                 // waiting for this reply.
@@ -462,7 +462,7 @@ impl Pipeline {
             }
             _ => self.with_mirror(now, waiter.feed, out, |feed, ctx| {
                 ctx.reply_scan = scan;
-                feed.handle_reply(ctx, to, Some(result));
+                feed.handle_reply(ctx, conn, waiter, Some(result));
             }),
         }
     }

@@ -9,7 +9,8 @@ use super::state::{self, Config, Position, Upstream};
 use crate::batch::SourceKey;
 use crate::coordination::store::Request;
 use crate::coordination::{
-    Evidence, Hold, LocalState, Member, Offer, Output, Profile, Record, SaveId, Unit, View,
+    EligibilityEvidence, Hold, LocalState, Member, Offer, Output, Profile, Record, SaveId, Unit,
+    View,
 };
 use crate::time::Millis;
 
@@ -131,10 +132,10 @@ impl Host {
         if let Some(Condition { can_log_in, fails, is_live }) = self.condition {
             for source in self.offered.keys() {
                 let units = self.feeds.keys().filter(|unit| unit.source == *source && fails(unit));
-                let seen = Evidence {
+                let seen = EligibilityEvidence {
                     can_log_in,
                     failing: units.cloned().collect(),
-                    ..Evidence::default()
+                    ..EligibilityEvidence::default()
                 };
                 self.member.handle_evidence(now, view, source, seen);
             }

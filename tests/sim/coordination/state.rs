@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::batch::{DeltaPiece, Fingerprint, SourceKey, TopicName};
-use crate::coordination::{Record, Topics, Unit};
+use crate::coordination::{Record, TopicFilter, Unit};
 use crate::statefile::control::TopicPair;
 use crate::statefile::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RoutedState};
 use crate::statefile::{FeedState, LastMessage, SourceState, StateFile};
@@ -42,9 +42,9 @@ impl Upstream {
         units
     }
 
-    pub fn selector(&self, source: &str, variant: usize) -> Option<Topics> {
+    pub fn selector(&self, source: &str, variant: usize) -> Option<TopicFilter> {
         let lacked = self.topics.get(variant).cloned();
-        let has: Topics = Box::new(move |topic: &TopicPair| Some(topic) != lacked.as_ref());
+        let has: TopicFilter = Box::new(move |topic: &TopicPair| Some(topic) != lacked.as_ref());
         (source == MIRROR).then_some(has)
     }
 }

@@ -157,7 +157,7 @@ impl Fleet {
             }
         }
         for ((topic, _), event) in machine.take_events() {
-            feeds.retain(|it, _| *it != topic || !matches!(event, MirrorEvent::Echo(_)));
+            feeds.retain(|it, _| *it != topic || !matches!(event, MirrorEvent::LoopDetected(_)));
         }
         true
     }

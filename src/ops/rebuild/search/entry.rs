@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
-use crate::shard::mirror::ledger::forget_sole_message;
+use crate::shard::mirror::checkpoint::forget_sole_message;
 use crate::statefile::{FeedState, LastMessage};
 
 /// A feed and the current identities of its topics.

@@ -1,9 +1,11 @@
-//! Whether a member can run a source, and when it leaves its failing units to others.
+//! Decides whether this member is able to run a source, and when it hands failing units to other
+//! members.
 //!
-//! The evidence is a probe, which logs in to the source's servers, and the member's own units. A
-//! member announces its [`Fitness`], and only the fittest members take units. It gives a failing
-//! unit up once another member has been fitter for the grace time. So a fault that all members have
-//! moves nothing if the probe shows it, and otherwise moves a unit once to each member.
+//! The evidence is a probe, which logs in to the source's servers, and the state of the member's
+//! own units. Each member announces its [`Eligibility`], and only the best take units. A member
+//! gives up a failing unit once another member has been more eligible for the grace time. A fault
+//! that all members share therefore moves no unit if the probe shows it, and otherwise moves a unit
+//! at most once to each member.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +23,7 @@ const MAX_DOUBLINGS: u32 = 6;
 /// The best comes first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Fitness {
+pub(crate) enum Eligibility {
     /// Also a member of a release that does not probe.
     #[default]
     Able,
@@ -36,7 +38,7 @@ pub(crate) enum Fitness {
 
 /// What the host has seen of one source.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Evidence {
+pub(crate) struct EligibilityEvidence {
     /// Whether the latest probe has succeeded. `None` until the first one ends.
     pub can_log_in: Option<bool>,
     /// A server refuses a request that the source needs, whether or not it has units here.
@@ -48,8 +50,8 @@ pub(crate) struct Evidence {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Health {
-    pub fitness: Fitness,
+pub(super) struct EligibilityTracker {
+    pub eligibility: Eligibility,
     /// Since when each unit fails.
     failing: BTreeMap<Unit, Millis>,
     /// Since when another member is fitter.
@@ -58,18 +60,18 @@ pub(super) struct Health {
     penalties: u32,
 }
 
-impl Health {
-    /// `best_other` is the fitness of the fittest other member. Returns the units to give up.
+impl EligibilityTracker {
+    /// `best_other` is the best eligibility of any other member. Returns the units to give up.
     pub fn update(
         &mut self,
         (now, grace): (Millis, Duration),
-        evidence: Evidence,
-        best_other: Option<Fitness>,
+        evidence: EligibilityEvidence,
+        best_other: Option<Eligibility>,
     ) -> Vec<Unit> {
-        let Evidence { can_log_in, is_denied, failing, starting } = evidence;
+        let EligibilityEvidence { can_log_in, is_denied, failing, starting } = evidence;
         let mut old = std::mem::take(&mut self.failing);
         // The units need time to recover from what the probe has shown.
-        if self.fitness == Fitness::Unable && can_log_in == Some(true) {
+        if self.eligibility == Eligibility::Unable && can_log_in == Some(true) {
             old.clear();
         }
         self.failing.extend(starting.iter().filter_map(|unit| old.remove_entry(unit)));
@@ -79,18 +81,19 @@ impl Health {
         }
         let lasting = self.failing.iter().filter(|(_, since)| now.since(**since) >= grace);
         let lasting: Vec<Unit> = lasting.map(|(unit, _)| unit.clone()).collect();
-        self.fitness = match can_log_in {
-            None => Fitness::Untested,
-            Some(false) => Fitness::Unable,
-            _ if is_denied || !lasting.is_empty() || self.has_penalty(now) => Fitness::Impaired,
-            _ => Fitness::Able,
+        self.eligibility = match can_log_in {
+            None => Eligibility::Untested,
+            Some(false) => Eligibility::Unable,
+            _ if is_denied || !lasting.is_empty() || self.has_penalty(now) => Eligibility::Impaired,
+            _ => Eligibility::Able,
         };
-        let is_outranked = best_other.is_some_and(|it| it < self.fitness.min(Fitness::Untested));
+        let is_outranked =
+            best_other.is_some_and(|it| it < self.eligibility.min(Eligibility::Untested));
         self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
         if lasting.is_empty() || self.outranked_since.is_none_or(|at| now.since(at) < grace) {
             return Vec::new();
         }
-        if self.fitness == Fitness::Impaired && !self.has_penalty(now) {
+        if self.eligibility == Eligibility::Impaired && !self.has_penalty(now) {
             self.penalty_until = now + grace * (FIRST_PENALTY << self.penalties);
             self.penalties = MAX_DOUBLINGS.min(self.penalties + 1);
         }

@@ -13,20 +13,20 @@ use futures_util::future::{self, Either};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::backlog::{self, Backlogs};
-use super::discovery::Listed;
-use super::group::partitions::{Change, Partition, Partitions};
-use super::mirror_feeds::MirrorFeeds;
-use super::offsets::{self, task::OffsetSync};
-use super::policies::Policies;
-use super::readiness::{self, task::ReadinessWatch};
-use super::{Control, FeedHome, control_file, held_topics, idle_summary};
+use super::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
 use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
-use crate::control::provision::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
+use crate::control::backlog::{self, Backlogs};
+use crate::control::discovery::ListingResult;
+use crate::control::group::partitions::{OwnedPartitions, PartitionChange, PartitionKey};
+use crate::control::mirror_feeds::MirrorFeeds;
+use crate::control::offsets::{self, task::OffsetSync};
+use crate::control::policies::Policies;
+use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
+use crate::control::{Control, FeedHome, control_file, held_topics, idle_summary};
 use crate::coordination::{Record, Unit};
 use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
@@ -47,14 +47,14 @@ const PROBES_AT_ONCE: usize = 8;
 const LOGOUT_GRACE: Duration = Duration::from_secs(2);
 /// How long a task of an ending source waits for a reply. A reload waits for these tasks, and keeps
 /// its other sources stopped meanwhile.
-pub(super) const REPLY_GRACE: Duration = Duration::from_secs(1);
+pub(in crate::control) const REPLY_GRACE: Duration = Duration::from_secs(1);
 
-/// One source on the control thread.
-pub(crate) struct Source {
+/// One mirror on the control thread.
+pub(crate) struct MirrorTask {
     pub(crate) plan: Arc<MirrorPlan>,
     pub(crate) options: Arc<MirrorOptions>,
     /// That of the configuration which started the source. A reload does not move it.
-    pub(crate) placement: super::placement::Placement,
+    pub(crate) placement: crate::control::placement::Placement,
     pub(crate) first_topic: usize,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.
@@ -63,16 +63,16 @@ pub(crate) struct Source {
     save_problem: RefCell<Option<SourceFinding>>,
     feeds: RefCell<MirrorFeeds>,
     /// The partitions of a shared source, and the highest generation of its files at its start.
-    shared: Option<(RefCell<Partitions>, u64)>,
+    shared: Option<(RefCell<OwnedPartitions>, u64)>,
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
     /// The same for the lookups of the topics' partitions.
     found_at: Cell<Option<UnixMicros>>,
-    /// When [`Source::renew_topics`] last took effect.
+    /// When [`MirrorTask::renew_topics`] last took effect.
     renewed_at: Cell<Option<Millis>>,
-    pub(super) offsets: Option<OffsetSync>,
-    pub(super) readiness: ReadinessWatch,
+    pub(in crate::control) offsets: Option<OffsetSync>,
+    pub(in crate::control) readiness: ReadinessWatch,
     /// The operator has paused the source. The provisioner may not exist yet.
     paused: Cell<bool>,
     /// The topics that a cutover has taken out, and the findings about them.
@@ -86,13 +86,13 @@ pub(crate) struct Source {
     pub(crate) ending: Latch,
 }
 
-impl Source {
+impl MirrorTask {
     pub(crate) fn new(
         plan: Arc<MirrorPlan>,
         options: Arc<MirrorOptions>,
-        (placement, first_topic): (super::placement::Placement, usize),
-    ) -> Source {
-        Source {
+        (placement, first_topic): (crate::control::placement::Placement, usize),
+    ) -> MirrorTask {
+        MirrorTask {
             offsets: OffsetSync::new(&options),
             readiness: ReadinessWatch::default(),
             plan,
@@ -118,8 +118,8 @@ impl Source {
     }
 
     /// Runs only the partitions that the group assigns to this daemon.
-    pub(super) fn shared(self, generation: u64) -> Source {
-        Source { shared: Some((RefCell::default(), generation)), ..self }
+    pub(in crate::control) fn shared(self, generation: u64) -> MirrorTask {
+        MirrorTask { shared: Some((RefCell::default(), generation)), ..self }
     }
 
     /// Makes every task of the source return.
@@ -147,7 +147,7 @@ impl Source {
     }
 
     /// Stops copying these topics, and copies the others.
-    pub(super) fn hold_topics(&self, control: &Control, held: HeldTopics) {
+    pub(in crate::control) fn hold_topics(&self, control: &Control, held: HeldTopics) {
         let (now, old) = (control.clock.now(), self.held.borrow().0.clone());
         if held == old {
             return;
@@ -180,23 +180,23 @@ impl Source {
         partitions
     }
 
-    pub(super) fn is_paused(&self) -> bool {
+    pub(in crate::control) fn is_paused(&self) -> bool {
         self.paused.get()
     }
 
-    pub(super) fn feed_count(&self) -> usize {
+    pub(in crate::control) fn feed_count(&self) -> usize {
         self.feeds.borrow().count()
     }
 
     /// Whether a listed topic is in this upstream stream, or a pattern can match one there.
-    pub(super) fn reads(&self, stream: &str) -> bool {
+    pub(in crate::control) fn reads(&self, stream: &str) -> bool {
         let mut patterns = self.options.selection.patterns.iter();
         self.plan.topics.iter().any(|topic| *topic.upstream.stream == *stream)
             || patterns.any(|entry| entry.pattern.stream.matches(stream))
     }
 
     /// Looks for new topics and partitions now, unless this call has done so within `max_age`.
-    pub(super) fn renew_topics(&self, now: Now, max_age: Duration) {
+    pub(in crate::control) fn renew_topics(&self, now: Now, max_age: Duration) {
         let max_age = max_age.max(RENEW_AT_MOST_EVERY);
         if self.renewed_at.get().is_none_or(|at| now.mono.since(at) >= max_age) {
             self.renewed_at.set(Some(now.mono));
@@ -205,18 +205,18 @@ impl Source {
     }
 
     /// Whether any task of the source has a session to end.
-    pub(super) fn has_sessions(&self) -> bool {
+    pub(in crate::control) fn has_sessions(&self) -> bool {
         self.needs_logout.get()
             || self.readiness.needs_logout.get()
             || self.offsets.as_ref().is_some_and(|it| it.needs_logout.get())
     }
 
-    pub(super) fn cut_over_topics(&self) -> Vec<TopicName> {
+    pub(in crate::control) fn cut_over_topics(&self) -> Vec<TopicName> {
         self.held.borrow().0.cut_over().cloned().collect()
     }
 
     /// Whether a pattern matches an upstream stream without topics.
-    pub(super) fn has_empty_streams(&self) -> bool {
+    pub(in crate::control) fn has_empty_streams(&self) -> bool {
         self.machine.borrow().as_ref().is_some_and(Provisioner::has_empty_streams)
     }
 
@@ -230,7 +230,7 @@ impl Source {
     }
 
     /// The index of the topic of a feed of this source.
-    pub(super) fn topic_of(&self, feed: FeedId) -> Option<usize> {
+    pub(in crate::control) fn topic_of(&self, feed: FeedId) -> Option<usize> {
         self.feeds.borrow().topic_of(feed)
     }
 
@@ -251,15 +251,15 @@ impl Source {
         self.add_feed(control, machine, (feed, recalled), generation);
     }
 
-    /// This member owns the partition. [`Source::start_claimed`] follows.
-    pub(super) fn handle_claimed(&self, partition: Partition, record: Box<Record>) {
+    /// This member owns the partition. [`MirrorTask::start_claimed`] follows.
+    pub(in crate::control) fn handle_claimed(&self, partition: PartitionKey, record: Box<Record>) {
         if let Some((partitions, _)) = &self.shared {
             partitions.borrow_mut().handle_claimed(partition, record);
         }
     }
 
     /// Gives a feed to each owned partition that the provisioner has found.
-    pub(super) fn start_claimed(&self, control: &Control) {
+    pub(in crate::control) fn start_claimed(&self, control: &Control) {
         if let Some(machine) = self.machine.borrow_mut().as_mut().filter(|_| !self.ending.is_set())
         {
             self.follow_claims(control, machine);
@@ -272,7 +272,7 @@ impl Source {
         };
         for change in partitions.borrow_mut().take_changed() {
             let (name, partition) = match change {
-                Change::Start(name, feed, record) => {
+                PartitionChange::Start(name, feed, record) => {
                     let (Record { control: shared, .. }, partition) = (*record, feed.partition);
                     let shared = shared.without_superseded(feed.saved.as_slice());
                     let recalled = machine.records().adopt(&name, partition, &shared);
@@ -280,7 +280,7 @@ impl Source {
                     self.add_feed(control, machine, (*feed, recalled), *generation);
                     (name, partition)
                 }
-                Change::LookUp((name, partition)) => {
+                PartitionChange::LookUp((name, partition)) => {
                     machine.hurry(now, &name);
                     self.poke();
                     (name, partition)
@@ -294,7 +294,7 @@ impl Source {
     }
 
     /// Gives a partition up. Returns whether it has a feed, which drains first.
-    pub(super) fn release(&self, control: &Control, partition: &Partition) -> bool {
+    pub(in crate::control) fn release(&self, control: &Control, partition: &PartitionKey) -> bool {
         let (name, number) = partition;
         self.update(|machine| {
             machine.sharing().iter_mut().for_each(|it| it.handle_released(name, *number))
@@ -304,8 +304,8 @@ impl Source {
         feed.inspect(|(shard, id)| control.shards.send(*shard, Input::Release(*id))).is_some()
     }
 
-    /// The shard has dropped the feed of [`Source::release`]. Returns its unit.
-    pub(super) fn handle_released(&self, feed: FeedId) -> Option<Unit> {
+    /// The shard has dropped the feed of [`MirrorTask::release`]. Returns its unit.
+    pub(in crate::control) fn handle_released(&self, feed: FeedId) -> Option<Unit> {
         let (topic, partition) = self.feeds.borrow_mut().remove(feed)?;
         let mut machine = self.machine.borrow_mut();
         let machine = machine.as_mut()?;
@@ -339,11 +339,11 @@ impl Source {
         let shard = self.placement.shard(number, feed.partition);
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
-        let standing = machine.standing_events(feed.topic).filter(|_| self.shared.is_some());
+        let lasting = machine.lasting_events(feed.topic).filter(|_| self.shared.is_some());
         let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
         let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
         let spec = machine.spec(feed, id, generation);
-        for event in recalled.into_iter().chain(standing).chain(hold) {
+        for event in recalled.into_iter().chain(lasting).chain(hold) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);
@@ -358,7 +358,7 @@ impl Source {
 
     /// Saves the stops in a shard's report, which is published only afterwards. The lag of a source
     /// with patterns leaves out the topics that were created since its latest listing.
-    pub(super) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
+    pub(in crate::control) fn handle_status(&self, control: &Control, status: &mut ShardStatus) {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
         let held = self.hide_cut_over(status);
@@ -431,7 +431,7 @@ impl Source {
 /// Runs the source until it is ending.
 pub(crate) async fn run(
     control: Rc<Control>,
-    source: Rc<Source>,
+    source: Rc<MirrorTask>,
     saved: SavedSource,
     file: ControlState,
 ) {
@@ -482,14 +482,14 @@ pub(crate) async fn run(
 /// The end of something that the provisioner has asked for.
 enum Completion {
     Answered(TopicPlan, Result<Answer, CallError>),
-    Listed(Listed),
+    Listed(ListingResult),
 }
 
 /// Makes the provisioner's requests side by side, until the source is ending. `clusters` is indexed
 /// by [`Side`].
 async fn provision(
     control: &Control,
-    source: &Source,
+    source: &MirrorTask,
     clusters: &[AdminClient; 2],
     generation: u64,
     has_stepped: &Notify,
@@ -551,7 +551,7 @@ async fn provision(
 /// Makes the requests that measure the lag, over the provisioner's connection to upstream.
 async fn measure_backlogs(
     control: &Control,
-    source: &Source,
+    source: &MirrorTask,
     upstream: &AdminClient,
     has_stepped: &Notify,
 ) {
@@ -568,7 +568,7 @@ async fn measure_backlogs(
     }
 }
 
-fn complete(control: &Control, source: &Source, completion: Completion) {
+fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
     let mut machine = source.machine.borrow_mut();
     let Some(machine) = machine.as_mut() else { return };
     let now = control.clock.now();
@@ -606,7 +606,7 @@ pub(crate) async fn await_logouts(control: &Control) {
 }
 
 /// Performs the provisioner's outputs.
-fn carry_out(control: &Control, source: &Source, machine: &mut Provisioner, generation: u64) {
+fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, generation: u64) {
     for (key, event) in machine.take_events() {
         if let Some((shard, id)) = source.feeds.borrow().get(key) {
             control.shards.send(shard, Input::Mirror(id, event));
@@ -650,7 +650,7 @@ fn log_notice(source: &str, notice: Notice) {
 
 /// Writes the file of moved feeds, retrying until it is durable. Returns false if the source ends
 /// first.
-async fn write_moved(control: &Control, source: &Source, state: &SourceState) -> bool {
+async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState) -> bool {
     let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
     let mut rng = fastrand::Rng::new();
     while !source.ending.is_set() {
@@ -676,9 +676,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Lines {
+    impl Write for CapturedLog {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -689,7 +689,7 @@ mod tests {
 
     #[test]
     fn a_creation_is_logged_as_information_and_a_difference_as_a_warning() {
-        let writer = Lines::default();
+        let writer = CapturedLog::default();
         let into = writer.clone();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).without_time();
         let subscriber = subscriber.with_writer(move || into.clone()).finish();

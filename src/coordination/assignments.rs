@@ -1,8 +1,9 @@
-//! The units that a member owns, and the writes of their records.
+//! The units that are assigned to this member, and the transactions that write their state to etcd.
 //!
-//! A save waits for etcd only if a new owner could not do without it. That is every checkpoint of a
-//! routed source, and every change of a mirror's entry other than its progress, which resume reads
-//! from the destination's log. Progress is written when there is time, and at a release.
+//! A save waits for etcd only if a new owner would need its content. That is true of every
+//! checkpoint of a routed source, and of every change to a mirror's entry except its progress,
+//! which a resume can read from the destination's log. Progress is written when nothing more urgent
+//! waits, and when the unit is released.
 //!
 //! A write is conditional on the owner's key, so a former owner cannot commit. It is also
 //! conditional on the record's revision, so a request that timed out cannot overtake a later one.
@@ -18,8 +19,8 @@ use crate::statefile::control::Stop;
 use crate::statefile::{FeedState, StateFile};
 
 #[derive(Debug, Default)]
-pub(super) struct Holdings {
-    units: BTreeMap<Unit, Holding>,
+pub(super) struct Assignments {
+    units: BTreeMap<Unit, Assignment>,
     /// The units to write or release with the next transactions.
     urgent: BTreeSet<Unit>,
     /// The units with unwritten progress, the oldest first.
@@ -31,12 +32,12 @@ pub(super) struct Holdings {
 }
 
 #[derive(Debug)]
-struct Holding {
+struct Assignment {
     /// The revision of the owner's key.
     claimed_at: Revision,
     /// The revision of the latest write that is known to have succeeded.
     written_at: Revision,
-    stage: Stage,
+    stage: AssignmentStage,
     /// `None` unless it has run here.
     record: Option<Record>,
     is_unwritten: bool,
@@ -45,7 +46,7 @@ struct Holding {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum AssignmentStage {
     Running,
     Stopping,
     /// It waits for its release.
@@ -54,8 +55,8 @@ pub(super) enum Stage {
     Released,
 }
 
-impl Holdings {
-    pub fn stage(&self, unit: &Unit) -> Option<Stage> {
+impl Assignments {
+    pub fn stage(&self, unit: &Unit) -> Option<AssignmentStage> {
         self.units.get(unit).map(|it| it.stage)
     }
 
@@ -68,7 +69,9 @@ impl Holdings {
     }
 
     pub fn any_runs(&self) -> bool {
-        self.units.values().any(|it| matches!(it.stage, Stage::Running | Stage::Stopping))
+        self.units
+            .values()
+            .any(|it| matches!(it.stage, AssignmentStage::Running | AssignmentStage::Stopping))
     }
 
     pub fn of<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Unit> {
@@ -78,21 +81,22 @@ impl Holdings {
 
     pub fn add(&mut self, unit: Unit, claimed_at: Revision, record: Option<Record>) {
         assert!(!self.units.contains_key(&unit), "{unit} is assigned to this member twice");
-        let holding = Holding {
+        let assignment = Assignment {
             claimed_at,
             written_at: 0,
-            stage: Stage::Running,
+            stage: AssignmentStage::Running,
             record,
             is_unwritten: false,
             is_queued: false,
         };
-        self.units.insert(unit, holding);
+        self.units.insert(unit, assignment);
     }
 
     /// Returns the saves that were waiting for the unit.
     pub fn remove(&mut self, unit: &Unit) -> impl Iterator<Item = SaveId> {
-        let stage = self.units.remove(unit).map(|holding| holding.stage);
-        let is_running = matches!(stage, Some(Stage::Running | Stage::Stopping));
+        let stage = self.units.remove(unit).map(|assignment| assignment.stage);
+        let is_running =
+            matches!(stage, Some(AssignmentStage::Running | AssignmentStage::Stopping));
         assert!(!is_running, "{unit} is forgotten while it still runs on this member");
         self.urgent.remove(unit);
         self.in_flight.retain(|(other, _)| other != unit);
@@ -101,13 +105,15 @@ impl Holdings {
 
     /// Returns whether the unit was running.
     pub fn stop(&mut self, unit: &Unit) -> bool {
-        let running = self.units.get_mut(unit).filter(|it| it.stage == Stage::Running);
-        running.map(|it| it.stage = Stage::Stopping).is_some()
+        let running = self.units.get_mut(unit).filter(|it| it.stage == AssignmentStage::Running);
+        running.map(|it| it.stage = AssignmentStage::Stopping).is_some()
     }
 
     pub fn handle_stopped(&mut self, unit: &Unit) {
-        if let Some(holding) = self.units.get_mut(unit).filter(|it| it.stage != Stage::Released) {
-            holding.stage = Stage::Stopped;
+        if let Some(assignment) =
+            self.units.get_mut(unit).filter(|it| it.stage != AssignmentStage::Released)
+        {
+            assignment.stage = AssignmentStage::Stopped;
             self.urgent.insert(unit.clone());
         }
     }
@@ -165,16 +171,18 @@ impl Holdings {
     }
 
     fn record(&mut self, unit: &Unit) -> Option<&mut Record> {
-        let is_live = |it: &&mut Holding| matches!(it.stage, Stage::Running | Stage::Stopping);
+        let is_live = |it: &&mut Assignment| {
+            matches!(it.stage, AssignmentStage::Running | AssignmentStage::Stopping)
+        };
         self.units.get_mut(unit).filter(is_live)?.record.as_mut()
     }
 
     fn mark(&mut self, unit: Unit, is_urgent: bool) {
-        let Some(holding) = self.units.get_mut(&unit) else { return };
-        holding.is_unwritten = true;
+        let Some(assignment) = self.units.get_mut(&unit) else { return };
+        assignment.is_unwritten = true;
         if is_urgent {
             self.urgent.insert(unit);
-        } else if !std::mem::replace(&mut holding.is_queued, true) {
+        } else if !std::mem::replace(&mut assignment.is_queued, true) {
             self.progressed.push_back(unit);
         }
     }
@@ -186,30 +194,30 @@ impl Holdings {
             let next =
                 if with_progress { self.progressed.pop_front() } else { self.urgent.pop_first() };
             let Some(unit) = next else { break };
-            let Some(holding) = self.units.get_mut(&unit) else { continue };
-            holding.is_queued &= !with_progress;
+            let Some(assignment) = self.units.get_mut(&unit) else { continue };
+            assignment.is_queued &= !with_progress;
             let is_covered =
-                with_progress && (!holding.is_unwritten || self.urgent.contains(&unit));
-            if is_covered || holding.stage == Stage::Released {
+                with_progress && (!assignment.is_unwritten || self.urgent.contains(&unit));
+            if is_covered || assignment.stage == AssignmentStage::Released {
                 continue;
             }
             let value =
-                holding.record.as_ref().filter(|_| holding.is_unwritten).map(Record::encode);
+                assignment.record.as_ref().filter(|_| assignment.is_unwritten).map(Record::encode);
             size += value.as_ref().map_or(0, |value| value.len());
             if size > MAX_BYTES && !txn.writes.is_empty() {
                 self.urgent.insert(unit);
                 break;
             }
-            holding.is_unwritten = false;
-            let revision = holding.written_at.max(view.record_revision(&unit));
+            assignment.is_unwritten = false;
+            let revision = assignment.written_at.max(view.record_revision(&unit));
             if !UnitSabotage::WriteWithoutOwner.is_on() {
-                txn.conditions.push((Key::Owner(unit.clone()), holding.claimed_at));
+                txn.conditions.push((Key::Owner(unit.clone()), assignment.claimed_at));
             }
             if !UnitSabotage::WriteWithoutRevision.is_on() {
                 txn.conditions.push((Key::State(unit.clone()), revision));
             }
             txn.writes.extend(value.map(|value| Write::Put(Key::State(unit.clone()), value, None)));
-            let is_release = holding.stage == Stage::Stopped;
+            let is_release = assignment.stage == AssignmentStage::Stopped;
             txn.writes.extend(is_release.then(|| Write::Delete(Key::Owner(unit.clone()))));
             self.in_flight.push((unit, is_release));
         }
@@ -219,18 +227,21 @@ impl Holdings {
     /// The latest transaction has ended, at this revision if it is known to have succeeded.
     pub fn handle_committed(&mut self, revision: Option<Revision>) {
         for (unit, is_release) in std::mem::take(&mut self.in_flight) {
-            let Some(holding) = self.units.get_mut(&unit) else { continue };
+            let Some(assignment) = self.units.get_mut(&unit) else { continue };
             let Some(revision) = revision else {
                 // Only the view can tell the revision of a record that was deleted or restored.
-                holding.written_at = 0;
+                assignment.written_at = 0;
                 self.mark(unit, true);
                 continue;
             };
-            holding.written_at = revision;
+            assignment.written_at = revision;
             if is_release {
-                let has_stopped = matches!(holding.stage, Stage::Stopped | Stage::Released);
+                let has_stopped = matches!(
+                    assignment.stage,
+                    AssignmentStage::Stopped | AssignmentStage::Released
+                );
                 assert!(has_stopped, "{unit} was released although it had not stopped");
-                holding.stage = Stage::Released;
+                assignment.stage = AssignmentStage::Released;
             }
             if !self.urgent.contains(&unit) {
                 self.saves.iter_mut().for_each(|(_, awaited)| _ = awaited.remove(&unit));

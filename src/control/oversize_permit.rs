@@ -1,18 +1,19 @@
-//! The daemon-wide slot for one oversized message: one feed at a time, first come, first served.
-//! It lives on the control thread; shards request and receive it by message.
+//! The oversize permit, which lets a feed hold one message that is too large for its shard's
+//! buffers. The daemon has a single permit, which bounds its memory. Shards request it from the
+//! control thread by message, and feeds get it in the order of their requests.
 
 use std::collections::VecDeque;
 
 use crate::batch::FeedId;
 
-/// The holder of the large slot and the feeds that wait for it.
+/// The holder of the oversize permit and the feeds that wait for it.
 #[derive(Debug, Default)]
-pub struct LargeSlot {
-    /// The first entry holds the slot.
+pub struct OversizePermit {
+    /// The first entry holds the permit.
     queue: VecDeque<(u16, FeedId)>,
 }
 
-impl LargeSlot {
+impl OversizePermit {
     /// Queues `feed` of `shard`, and returns it if it gets the slot at once.
     pub fn wanted(&mut self, shard: u16, feed: FeedId) -> Option<(u16, FeedId)> {
         if self.queue.contains(&(shard, feed)) {
@@ -43,7 +44,7 @@ mod tests {
 
     #[test]
     fn the_slot_goes_round_in_the_order_of_asking() {
-        let mut slot = LargeSlot::default();
+        let mut slot = OversizePermit::default();
         let (a, b, c) = (FeedId(1), FeedId(2), FeedId(3));
         assert_eq!(slot.wanted(0, a), Some((0, a)));
         assert_eq!(slot.wanted(1, b), None);
@@ -57,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_shard_that_ends_gives_its_slot_back() {
-        let mut slot = LargeSlot::default();
+        let mut slot = OversizePermit::default();
         slot.wanted(0, FeedId(1));
         slot.wanted(0, FeedId(2));
         slot.wanted(1, FeedId(3));

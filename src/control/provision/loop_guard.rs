@@ -1,13 +1,15 @@
-//! Keeps a topic from being copied back to where its messages came from.
+//! The loop guard keeps a topic from being copied back to where its messages came from. It relies
+//! on the [marks](super::mark) that every mirror puts on its copies.
 //!
 //! ```text
 //! read upstream's marks ─▶ destination found ─▶ read its marks ─▶ add one ─▶ read upstream's again
 //!   └ for a pattern: look each origin up in the destination cluster
 //! ```
-//! A copy is marked before its first message, and upstream's marks are read after that. Of two
-//! opposite mirrors that start at once, at least one therefore sees the other's mark. A mirror that
-//! sees one before it has feeds withdraws its own and tries again later, so that one of them runs.
-//! Marks that appear later are read when upstream grows, because an idle topic cannot echo.
+//! A copy is marked before its first message, and upstream's marks are read after that. If two
+//! opposite mirrors start at the same time, at least one therefore sees the other's mark. A mirror
+//! that sees such a mark before it has feeds removes its own and tries again later, so that one of
+//! the two runs. Marks that appear later are read when the upstream topic grows, because an idle
+//! topic cannot feed a loop.
 
 use std::collections::BTreeSet;
 use std::iter::once;
@@ -27,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const MAX_ORIGINS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EchoStep {
+pub(super) enum LoopGuardStep {
     ReadOrigins,
     /// Looks an origin up in the destination cluster.
     FindOrigin,
@@ -38,18 +40,18 @@ pub(super) enum EchoStep {
     TurnAround,
 }
 
-impl EchoStep {
+impl LoopGuardStep {
     pub fn side(self) -> Side {
         match self {
-            EchoStep::ReadOrigins | EchoStep::TurnAround => Side::Upstream,
+            LoopGuardStep::ReadOrigins | LoopGuardStep::TurnAround => Side::Upstream,
             _ => Side::Downstream,
         }
     }
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Verdict {
-    Ask(EchoStep),
+pub(super) enum LoopGuardDecision {
+    Ask(LoopGuardStep),
     Pass,
     /// The messages came from this topic of the destination cluster.
     Echo(Origin),
@@ -59,7 +61,7 @@ pub(super) enum Verdict {
 
 /// What the round knows of the topic.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct TopicFacts<'a> {
     pub name: &'a TopicPlan,
     pub upstream: &'a TopicInfo,
     /// `None` before this round's lookup.
@@ -73,7 +75,7 @@ pub(super) struct Facts<'a> {
 
 /// One topic's knowledge of the marks on both sides.
 #[derive(Default)]
-pub(super) struct EchoGuard {
+pub(super) struct LoopGuard {
     /// Upstream's marks, unless they have to be read.
     origins: Option<BTreeSet<Origin>>,
     /// Upstream's creation time and the sum of its end offsets before that read.
@@ -94,12 +96,12 @@ pub(super) struct EchoGuard {
     is_read_only: bool,
 }
 
-impl EchoGuard {
+impl LoopGuard {
     /// Takes a lookup of upstream. `interval` is the first pause between two reads of its marks.
     pub fn handle_upstream(&mut self, now: Millis, info: &TopicInfo, interval: Duration) {
         let written = info.partitions.iter().fold(0u64, |sum, row| sum.wrapping_add(row.end()));
         if info.created_at != self.read_at.0 {
-            *self = EchoGuard { read_at: (info.created_at, written), ..EchoGuard::default() };
+            *self = LoopGuard { read_at: (info.created_at, written), ..LoopGuard::default() };
         } else if written != self.read_at.1 && now >= self.read_again {
             self.pause = (self.pause * 2).max(interval).min(LONGEST_PAUSE);
             (self.origins, self.read_at.1, self.read_again) = (None, written, now + self.pause);
@@ -117,16 +119,18 @@ impl EchoGuard {
         (self.origins, self.marks, self.is_read_only) = (None, None, false);
     }
 
-    pub fn poll(&mut self, facts: Facts<'_>) -> Verdict {
+    pub fn poll(&mut self, facts: TopicFacts<'_>) -> LoopGuardDecision {
         if std::mem::take(&mut self.has_withdrawn) {
             (self.origins, self.returning) = (None, None);
-            return Verdict::Withdrawn;
+            return LoopGuardDecision::Withdrawn;
         }
-        let Some(origins) = &self.origins else { return Verdict::Ask(EchoStep::ReadOrigins) };
+        let Some(origins) = &self.origins else {
+            return LoopGuardDecision::Ask(LoopGuardStep::ReadOrigins);
+        };
         let downstream = &facts.name.downstream;
         if facts.is_reversed {
             let left = origins.iter().find(|it| it.has_name(downstream) && !self.is_read_only);
-            return self.ask_about(EchoStep::TurnAround, left.cloned());
+            return self.ask_about(LoopGuardStep::TurnAround, left.cloned());
         }
         let is_destination =
             |it: &&Origin| facts.destination.is_some_and(|info| it.is(downstream, info.created_at));
@@ -135,86 +139,92 @@ impl EchoGuard {
         let returning = origins.iter().find(is_destination).or(self.returning.as_ref()).or(unnamed);
         self.returning = returning.cloned();
         if self.returning.is_none() && unknown.is_some() {
-            return self.ask_about(EchoStep::FindOrigin, unknown);
+            return self.ask_about(LoopGuardStep::FindOrigin, unknown);
         }
         let own = Origin::of(&facts.name.upstream, facts.upstream.created_at);
         match (self.returning.clone(), &self.marks) {
             (Some(origin), _) if facts.has_feeds || !origin.has_name(downstream) => {
-                Verdict::Echo(origin)
+                LoopGuardDecision::Echo(origin)
             }
-            (None, _) if facts.destination.is_none() || facts.is_foreign => Verdict::Pass,
-            (origin, _) if self.is_read_only => origin.map_or(Verdict::Pass, Verdict::Echo),
-            (_, None) => Verdict::Ask(EchoStep::ReadMarks),
-            (Some(origin), Some(marks)) if !marks.contains(&own) => Verdict::Echo(origin),
+            (None, _) if facts.destination.is_none() || facts.is_foreign => LoopGuardDecision::Pass,
+            (origin, _) if self.is_read_only => {
+                origin.map_or(LoopGuardDecision::Pass, LoopGuardDecision::Echo)
+            }
+            (_, None) => LoopGuardDecision::Ask(LoopGuardStep::ReadMarks),
+            (Some(origin), Some(marks)) if !marks.contains(&own) => LoopGuardDecision::Echo(origin),
             // The own mark goes last, because it shows that there is something to withdraw.
             (Some(_), Some(marks)) => {
                 let inherited = origins.intersection(marks).find(|it| **it != own).cloned();
-                self.ask_about(EchoStep::Withdraw, inherited.or(Some(own)))
+                self.ask_about(LoopGuardStep::Withdraw, inherited.or(Some(own)))
             }
             (None, Some(marks)) => {
                 let missing = once(&own).chain(origins).find(|it| !marks.contains(*it));
-                self.ask_about(EchoStep::Mark, missing.cloned())
+                self.ask_about(LoopGuardStep::Mark, missing.cloned())
             }
         }
     }
 
     /// The step, if there is an origin to take it for.
-    fn ask_about(&mut self, step: EchoStep, subject: Option<Origin>) -> Verdict {
+    fn ask_about(&mut self, step: LoopGuardStep, subject: Option<Origin>) -> LoopGuardDecision {
         self.subject = subject;
-        if self.subject.is_some() { Verdict::Ask(step) } else { Verdict::Pass }
+        if self.subject.is_some() { LoopGuardDecision::Ask(step) } else { LoopGuardDecision::Pass }
     }
 
     /// The topic that the step's request names.
-    pub fn target(&self, step: EchoStep, name: &TopicPlan) -> TopicName {
-        let origin = self.subject.as_ref().filter(|_| step == EchoStep::FindOrigin);
+    pub fn target(&self, step: LoopGuardStep, name: &TopicPlan) -> TopicName {
+        let origin = self.subject.as_ref().filter(|_| step == LoopGuardStep::FindOrigin);
         origin.and_then(Origin::name).unwrap_or_else(|| match step.side() {
             Side::Upstream => name.upstream.clone(),
             Side::Downstream => name.downstream.clone(),
         })
     }
 
-    pub fn call(&self, step: EchoStep, name: &TopicPlan) -> Call {
+    pub fn call(&self, step: LoopGuardStep, name: &TopicPlan) -> Call {
         let TopicName { stream, topic } = self.target(step, name);
         let group = self.subject.as_ref().map_or("", Origin::group).into();
         match step {
-            EchoStep::ReadOrigins | EchoStep::ReadMarks => Call::Groups { stream, topic },
-            EchoStep::FindOrigin => Call::Plain(Request::Topic { stream, topic }),
-            EchoStep::Mark => Call::CreateGroup { stream, topic, group },
-            EchoStep::Withdraw | EchoStep::TurnAround => Call::DeleteGroup { stream, topic, group },
+            LoopGuardStep::ReadOrigins | LoopGuardStep::ReadMarks => Call::Groups { stream, topic },
+            LoopGuardStep::FindOrigin => Call::Plain(Request::Topic { stream, topic }),
+            LoopGuardStep::Mark => Call::CreateGroup { stream, topic, group },
+            LoopGuardStep::Withdraw | LoopGuardStep::TurnAround => {
+                Call::DeleteGroup { stream, topic, group }
+            }
         }
     }
 
     /// The step as the beginning of a status detail.
-    pub fn describe(&self, step: EchoStep, name: &TopicPlan) -> String {
+    pub fn describe(&self, step: LoopGuardStep, name: &TopicPlan) -> String {
         let target = self.target(step, name);
         match step {
-            EchoStep::ReadOrigins | EchoStep::ReadMarks => {
+            LoopGuardStep::ReadOrigins | LoopGuardStep::ReadMarks => {
                 format!("listing the consumer groups of {target}, which show whether it is a copy")
             }
-            EchoStep::FindOrigin => {
+            LoopGuardStep::FindOrigin => {
                 format!("looking up {target} at the destination, as {} is its copy", name.upstream)
             }
-            EchoStep::Mark => format!("creating the consumer group that marks {target} as a copy"),
-            EchoStep::Withdraw | EchoStep::TurnAround => {
+            LoopGuardStep::Mark => {
+                format!("creating the consumer group that marks {target} as a copy")
+            }
+            LoopGuardStep::Withdraw | LoopGuardStep::TurnAround => {
                 format!("deleting the consumer group that marks {target} as a copy")
             }
         }
     }
 
     /// Takes the answer to a step. Returns false if it is of another kind.
-    pub fn handle_answer(&mut self, step: EchoStep, name: &TopicPlan, answer: Answer) -> bool {
+    pub fn handle_answer(&mut self, step: LoopGuardStep, name: &TopicPlan, answer: Answer) -> bool {
         match (step, answer, self.subject.take()) {
-            (EchoStep::ReadOrigins, Answer::Groups(groups), _) => {
+            (LoopGuardStep::ReadOrigins, Answer::Groups(groups), _) => {
                 let all = mark::origins(groups.iter().map(|group| &*group.name));
                 let origins: BTreeSet<_> = all.into_iter().rev().take(MAX_ORIGINS).collect();
                 self.returning = self.returning.take().filter(|it| origins.contains(it));
                 self.elsewhere.retain(|it| origins.contains(it));
                 self.origins = Some(origins);
             }
-            (EchoStep::ReadMarks, Answer::Groups(groups), _) => {
+            (LoopGuardStep::ReadMarks, Answer::Groups(groups), _) => {
                 self.marks = Some(mark::origins(groups.iter().map(|group| &*group.name)));
             }
-            (EchoStep::FindOrigin, Answer::Plain(Reply::Topic(found)), Some(origin)) => {
+            (LoopGuardStep::FindOrigin, Answer::Plain(Reply::Topic(found)), Some(origin)) => {
                 match found.zip(origin.name()) {
                     Some((info, name)) if origin.is(&name, info.created_at) => {
                         self.returning = Some(origin);
@@ -222,15 +232,15 @@ impl EchoGuard {
                     _ => self.elsewhere.extend([origin]),
                 }
             }
-            (EchoStep::Mark, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::Mark, Answer::Done, Some(origin)) => {
                 self.marks.get_or_insert_default().insert(origin);
                 self.origins = None;
             }
-            (EchoStep::Withdraw, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::Withdraw, Answer::Done, Some(origin)) => {
                 self.marks.get_or_insert_default().remove(&origin);
                 self.has_withdrawn = origin.is(&name.upstream, self.read_at.0);
             }
-            (EchoStep::TurnAround, Answer::Done, Some(origin)) => {
+            (LoopGuardStep::TurnAround, Answer::Done, Some(origin)) => {
                 self.origins.get_or_insert_default().remove(&origin);
             }
             _ => return false,
@@ -239,9 +249,9 @@ impl EchoGuard {
     }
 
     /// Goes on without a step that the server refuses for good.
-    pub fn handle_refusal(&mut self, step: EchoStep) {
+    pub fn handle_refusal(&mut self, step: LoopGuardStep) {
         match step {
-            EchoStep::ReadOrigins => self.origins = Some(BTreeSet::new()),
+            LoopGuardStep::ReadOrigins => self.origins = Some(BTreeSet::new()),
             _ => self.is_read_only = true,
         }
     }

@@ -1,5 +1,5 @@
-//! Pairs the streams and topics of the destination with those of upstream. Grants name them by
-//! number, and each cluster has its own numbers.
+//! Maps the ids of the destination's streams and topics to those of upstream. Grants refer to
+//! streams and topics by id, and each cluster assigns its own ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,47 +7,47 @@ use super::Names;
 use crate::batch::TopicName;
 
 /// The streams of one cluster by name, each with its id and the ids of its topics.
-pub(super) type Catalog = BTreeMap<String, (u32, BTreeMap<String, u32>)>;
+pub(super) type IdCatalog = BTreeMap<String, (u32, BTreeMap<String, u32>)>;
 
 /// A stream and a topic in one cluster. Without an id, only wider grants apply.
-pub(super) type At = (Option<u32>, Option<u32>);
+pub(super) type ResourceIds = (Option<u32>, Option<u32>);
 
 /// A stream or a topic of the destination.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct MappedResource {
     /// As in `topic shop/orders`.
     pub label: String,
-    pub here: At,
+    pub here: ResourceIds,
     /// What it is the copy of, or else what has its name upstream.
-    pub upstream: At,
+    pub upstream: ResourceIds,
     pub is_copy: bool,
     /// It is a topic whose clients move now.
     pub is_moving: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct StreamPlaces {
+pub(super) struct MappedStream {
     /// `None` if it has copies from several streams, or none beside topics that are left out.
-    pub stream: Option<Place>,
+    pub stream: Option<MappedResource>,
     /// Without those that another mirror writes, and those that were cut over.
-    pub topics: Vec<Place>,
+    pub topics: Vec<MappedResource>,
     /// The ids of all its topics.
     pub topic_ids: BTreeSet<u32>,
     /// It holds nothing but the copy of one upstream stream.
     pub is_pure: bool,
 }
 
-impl StreamPlaces {
-    pub fn all(&self) -> impl Iterator<Item = &Place> {
+impl MappedStream {
+    pub fn all(&self) -> impl Iterator<Item = &MappedResource> {
         self.stream.iter().chain(&self.topics)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Places {
-    pub streams: BTreeMap<u32, StreamPlaces>,
+pub(super) struct IdMap {
+    pub streams: BTreeMap<u32, MappedStream>,
     /// The copies that are not created yet.
-    pub pending: Vec<Place>,
+    pub pending: Vec<MappedResource>,
     /// A global grant reaches nothing but copies, and no other mirror will change that.
     pub is_pure: bool,
 }
@@ -60,8 +60,8 @@ pub(super) struct Mirrors<'a> {
     pub moving: Option<&'a BTreeSet<TopicName>>,
 }
 
-impl Places {
-    pub fn new(mirrors: &Mirrors<'_>, upstream: &Catalog, destination: &Catalog) -> Places {
+impl IdMap {
+    pub fn new(mirrors: &Mirrors<'_>, upstream: &IdCatalog, destination: &IdCatalog) -> IdMap {
         let (mut originals, mut whole) = (BTreeMap::new(), BTreeMap::new());
         for (stream, (stream_id, topics)) in upstream {
             whole.extend(mirrors.own.stream_copy_of(stream).map(|copy| (copy, stream)));
@@ -80,7 +80,7 @@ impl Places {
                 mirrors.own.moved.contains(name)
                     || mirrors.others.iter().any(|it| it.may_write(name))
             };
-            let mut places = Vec::new();
+            let mut id_map = Vec::new();
             for (topic, topic_id) in topics {
                 let name = TopicName::new(stream, topic);
                 let original = originals.remove(&name);
@@ -90,15 +90,15 @@ impl Places {
                         original.unwrap_or((named.unwrap_or_default(), false));
                     let (label, here) = (format!("topic {name}"), (Some(*id), Some(*topic_id)));
                     let is_copy = original.is_some();
-                    places.push(Place { label, here, upstream, is_copy, is_moving });
+                    id_map.push(MappedResource { label, here, upstream, is_copy, is_moving });
                 }
             }
-            let copies = || places.iter().filter(|it| it.is_copy);
+            let copies = || id_map.iter().filter(|it| it.is_copy);
             let origins: BTreeSet<u32> = copies().filter_map(|it| it.upstream.0).collect();
             let is_copy =
-                !origins.is_empty() || (whole.contains_key(stream) && places.len() == topics.len());
-            let is_shared = places.len() < topics.len() || is_others(&TopicName::new(stream, ""));
-            let place = (origins.len() <= 1 && (is_copy || !is_shared)).then(|| Place {
+                !origins.is_empty() || (whole.contains_key(stream) && id_map.len() == topics.len());
+            let is_shared = id_map.len() < topics.len() || is_others(&TopicName::new(stream, ""));
+            let place = (origins.len() <= 1 && (is_copy || !is_shared)).then(|| MappedResource {
                 label: format!("stream {stream}"),
                 here: (Some(*id), None),
                 upstream: (origins.first().copied().or(namesake.map(|it| it.0)), None),
@@ -108,9 +108,9 @@ impl Places {
             let is_pure =
                 is_copy && !is_shared && place.is_some() && copies().count() == topics.len();
             let topic_ids = topics.values().copied().collect();
-            streams.insert(*id, StreamPlaces { stream: place, topics: places, topic_ids, is_pure });
+            streams.insert(*id, MappedStream { stream: place, topics: id_map, topic_ids, is_pure });
         }
-        let pending = originals.into_iter().map(|(name, (upstream, is_moving))| Place {
+        let pending = originals.into_iter().map(|(name, (upstream, is_moving))| MappedResource {
             label: format!("topic {name}"),
             here: (destination.get(&*name.stream).map(|it| it.0), None),
             upstream,
@@ -118,10 +118,10 @@ impl Places {
             is_moving,
         });
         let is_pure = mirrors.others.is_empty() && streams.values().all(|it| it.is_pure);
-        Places { streams, pending: pending.collect(), is_pure }
+        IdMap { streams, pending: pending.collect(), is_pure }
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Place> {
-        self.streams.values().flat_map(StreamPlaces::all).chain(&self.pending)
+    pub fn all(&self) -> impl Iterator<Item = &MappedResource> {
+        self.streams.values().flat_map(MappedStream::all).chain(&self.pending)
     }
 }
