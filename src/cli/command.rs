@@ -2,10 +2,9 @@
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use super::state::rebuild::failback;
 use super::{
-    Exit, check, config_command, cutover, dead_letters, gateway, iggy_connectors, log, loopback,
-    manual, plan, plugin, remote, report, route, run, state, verify,
+    Exit, check, config_command, cutover, dead_letters, failback, gateway, iggy_connectors, log,
+    loopback, manual, plan, plugin, remote, report, route, run, state, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};

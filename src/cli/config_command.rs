@@ -10,9 +10,11 @@ use base64::Engine as _;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
-use super::{Exit, iggy_connectors, report, statedir};
+use super::Exit;
+use super::{iggy_connectors, report};
 use crate::config::{self, Config, describe};
 use crate::control::sizing::Sizing;
+use crate::ops::statedir;
 use crate::status::advice::shell_word;
 
 #[derive(Debug, Subcommand)]

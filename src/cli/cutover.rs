@@ -1,52 +1,17 @@
-//! `tidegate cutover`: ends a mirror, so that its destination can take over.
-//!
-//! ```text
-//! wait ─▶ pause ─▶ tails ─▶ offsets ─▶ upstream again ─▶ marker ─▶ remove the marks
-//!         └─────── a refusal or failure resumes ────────┘ commit
-//! ```
-//!
-//! The last look at upstream follows the pause, so a message that arrives after the wait is either
-//! copied or reported. Every step can be repeated, and with the marker only the last one is.
-#![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
+//! `tidegate cutover`: the arguments and the output. [`crate::ops::cutover`] does the work.
 
-mod destination;
-mod group;
-mod mirror;
-mod offsets;
-mod stops;
-mod summary;
-mod survey;
-mod topics;
-
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
+use serde_json::json;
 
-use self::mirror::Mirror;
-use self::offsets::Offsets;
-use self::summary::{Missing, Obstacle, Summary, few};
-use self::survey::Survey;
-use self::topics::Subject;
-use super::clusters::Connections;
-use super::saved_state::Failure;
-use super::verify::{self, Saved, Scope, Start};
-use super::{Exit, readiness, report};
-use crate::admin_client::AdminError;
-use crate::config::{Config, MirrorPlan, TopicPlan, value};
-use crate::control::offsets::Rules;
-use crate::control::readiness::Names;
-use crate::daemon::last_seen::LastSeen;
-use crate::shard::driver::clock::wall;
-use crate::statefile::StateFiles;
-
-/// The messages at the end of each partition that are compared.
-const TAIL_MESSAGES: u64 = 1_000;
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The pause between two surveys, and between two progress lines.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+use super::remote::{DaemonFlags, SourceHandle};
+use super::{Exit, report};
+use crate::config::value;
+use crate::ops::cutover::{self, CutoverRequest};
+use crate::ops::exit::Stop;
+use crate::ops::state::saved::load_config;
 
 /// Arguments of `tidegate cutover`.
 #[derive(Debug, Args)]
@@ -81,327 +46,41 @@ pub(super) struct CutoverArgs {
     /// How long upstream must not have grown
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
     quiet_period: Duration,
-    /// The daemon's admin interface, if the configuration does not tell: HOST:PORT, a URL or
-    /// unix:/path
-    #[arg(long, value_name = "ADDRESS")]
-    admin: Option<String>,
-    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<String>,
-    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
-    #[arg(long, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
+    #[command(flatten)]
+    daemon: DaemonFlags,
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }
 
-/// Runs the command and reports.
 pub(super) fn run(args: &CutoverArgs) -> Exit {
-    let config = match super::saved_state::load_config(&args.config) {
-        Ok(config) => config,
-        Err(errors) => return report::fail_config(args.json, &errors),
+    report::exit_or_fail(args.json, perform(args))
+}
+
+fn perform(args: &CutoverArgs) -> Result<Exit, Stop> {
+    let config = load_config(&args.config).map_err(Stop::Config)?;
+    let source = &args.source;
+    let request = CutoverRequest {
+        source: source.clone(),
+        topic: args.topic.clone(),
+        dry_run: args.dry_run,
+        force: args.force,
+        rewind_groups: args.rewind_groups,
+        keep_group: args.keep_group.clone(),
+        timeout: args.timeout,
+        quiet_period: args.quiet_period,
+        is_quiet: args.json,
+        connect: &|| SourceHandle::connect(source, &args.config, &args.daemon),
     };
-    run_with(&config, args).unwrap_or_else(|(exit, why)| report::fail(args.json, exit, &why))
-}
-
-fn run_with(config: &Config, args: &CutoverArgs) -> Result<Exit, Failure> {
-    let usage = |why| (Exit::Usage, why);
-    let source = verify::exact_mirror(config, &args.source).map_err(usage)?;
-    let mut mirror = mirror::open(config, args)?;
     if args.undo {
-        return topics::undo(args, &mut *mirror).map(|()| Exit::Ok);
+        cutover::undo(&config, &request)?;
+        report::out(&match args.json {
+            true => json!({"source": source, "result": "undone", "topics": args.topic}).to_string(),
+            false => format!("{source}: the cutover of {} is undone", args.topic.join(", ")),
+        });
+        return Ok(Exit::Ok);
     }
-    let names = readiness::names(config, source).without(mirror.held_topics()?.cut_over());
-    let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
-    let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
-    let mut summary =
-        Summary { is_dry_run: args.dry_run, is_forced: args.force, ..Summary::default() };
-    summary.warnings.extend(warning);
-    summary.topics.clone_from(&args.topic);
-    let topics = BTreeSet::new();
-    let connections = Connections::new(&config, source).map_err(peer)?;
-    let mut cutover =
-        Cutover { args, config: &config, source, names, mirror, connections, topics, summary };
-    let failure = cutover.perform().err();
-    if let Err((_, why)) = cutover.find_stops() {
-        cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
-    }
-    let summary = Summary { failure, ..cutover.summary };
-    report::out(&match args.json {
-        true => summary.json(&args.source).to_string(),
-        false => summary.text(&args.source),
-    });
+    let summary = cutover::cut_over(&config, &request)?;
+    report::out(&if args.json { summary.json(source).to_string() } else { summary.text(source) });
     Ok(summary.exit())
-}
-
-struct Cutover<'a> {
-    args: &'a CutoverArgs,
-    config: &'a Config,
-    source: &'a MirrorPlan,
-    /// Of the whole source, of which `config` may have only some topics.
-    names: Names,
-    mirror: Box<dyn Mirror + 'a>,
-    connections: Connections,
-    /// Every topic that the state files or a survey have shown.
-    topics: BTreeSet<TopicPlan>,
-    summary: Summary,
-}
-
-impl Cutover<'_> {
-    fn perform(&mut self) -> Result<(), Failure> {
-        if self.mirror.is_cut_over()? {
-            self.summary.is_cut_over = true;
-            let what = if self.args.topic.is_empty() { "the source" } else { "each topic" };
-            self.summary.warnings.push(format!("{what} was cut over before"));
-            self.survey()?;
-            self.summary.obstacles.clear();
-            return self.finish();
-        }
-        let first = self.wait()?;
-        if self.args.dry_run {
-            self.check(first.as_ref())?;
-            return self.finish();
-        }
-        if self.summary.is_refused() {
-            // Without upstream, this is the operator's basis for --force.
-            return if first.is_none() { self.check(None) } else { Ok(()) };
-        }
-        let is_whole = self.args.topic.is_empty();
-        let was_paused = is_whole && self.mirror.is_paused()?;
-        let stopped = self.stop(first.as_ref());
-        if self.summary.is_cut_over {
-            return self.finish();
-        }
-        let resumed = if was_paused { Ok(()) } else { self.mirror.resume() };
-        if was_paused || resumed.is_err() {
-            let cause = resumed.err().map(|(_, why)| format!(" ({why})")).unwrap_or_default();
-            self.summary.warnings.push(match is_whole {
-                true => format!("the source may be paused{cause}; `tidegate resume` continues it"),
-                false => format!("the topics may be paused{cause}; --undo continues them"),
-            });
-        }
-        stopped
-    }
-
-    fn stop(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
-        self.mirror.pause()?;
-        self.check(first)?;
-        if !self.summary.is_refused() {
-            // The marks can be removed only if the destination answers.
-            self.count_marked().map_err(peer)?;
-            let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
-            self.mirror.stop_for_good(failback.as_ref())?;
-            self.summary.is_cut_over = true;
-        }
-        Ok(())
-    }
-
-    fn finish(&mut self) -> Result<(), Failure> {
-        let marked = match self.args.dry_run {
-            true => self.count_marked(),
-            false => {
-                // The daemon finds the marker at this command, and no longer adds marks.
-                self.mirror.pause()?;
-                // The source's marker now covers every topic, and a failback must return them all.
-                if self.args.topic.is_empty() && !self.mirror.held_topics()?.is_empty() {
-                    self.mirror.hold_topics(&Default::default())?;
-                }
-                let topics = &self.topics;
-                self.connections
-                    .run(async |both| destination::remove_marks(&both.down, topics).await)
-            }
-        };
-        self.summary.marked = Some(marked.map_err(peer)?);
-        Ok(())
-    }
-
-    fn count_marked(&mut self) -> Result<usize, AdminError> {
-        let topics = &self.topics;
-        self.connections.run(async |both| destination::count_marked(&both.down, topics).await)
-    }
-
-    /// Records the stops, also of partitions that are not behind.
-    fn find_stops(&mut self) -> Result<(), Failure> {
-        let (files, saved) = self.read_state()?;
-        let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
-        let control = files.control(&self.source.key).without_superseded(&entries);
-        self.summary.stops.add_saved(control, &self.topics);
-        self.summary.stops.add_shown(&self.mirror.status()?.unwrap_or_default());
-        Ok(())
-    }
-
-    /// The source with every topic listed.
-    fn plan(&self) -> MirrorPlan {
-        MirrorPlan { topics: self.topics.iter().cloned().collect(), ..self.source.clone() }
-    }
-
-    fn read_state(&mut self) -> Result<(StateFiles, Saved), Failure> {
-        let (files, mut saved) = verify::read_state(self.config, &self.source.key)?;
-        self.topics.extend(super::topics::saved(self.config, self.source, &files).topics);
-        saved.retain(|topic, _| self.topics.contains(topic));
-        Ok((files, saved))
-    }
-
-    /// Records what is missing. `None` if upstream cannot be read.
-    fn survey(&mut self) -> Result<Option<Survey>, Failure> {
-        let ((_, saved), now) = (self.read_state()?, wall());
-        let (config, source) = (self.config, self.source);
-        match self.connections.run(async |both| Survey::read(config, source, both, &saved).await) {
-            Ok(survey) => {
-                self.topics.extend(survey.topics.iter().cloned());
-                self.summary.missing = Missing::of_survey(&survey);
-                self.summary.upstream_seen_at = Some(report::utc(now.0));
-                Ok(Some(survey))
-            }
-            Err(error) => {
-                let why = format!("upstream cannot be read: {error}");
-                self.summary.obstacles.insert(Obstacle::UpstreamUnreachable, (Exit::Peer, why));
-                Ok(None)
-            }
-        }
-    }
-
-    /// Waits until the copy has everything of the first survey, and returns that survey.
-    fn wait(&mut self) -> Result<Option<Survey>, Failure> {
-        let CutoverArgs { quiet_period, timeout, dry_run, force, json, .. } = *self.args;
-        let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
-        let Some(first) = self.survey()? else { return Ok(None) };
-        let (started, mut reported) = (Instant::now(), Duration::ZERO);
-        loop {
-            std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
-                // A survey that began shortly before the period ends would delay the decisive one.
-                Some(rest) if rest < 2 * SURVEY_INTERVAL => rest,
-                _ => SURVEY_INTERVAL,
-            });
-            let elapsed = started.elapsed();
-            let Some(now) = self.survey()? else { return Ok(None) };
-            let (behind, blocker) = (now.behind(&first).count(), self.blocker(&now)?);
-            let is_over = behind == 0 || blocker.is_some() || elapsed >= timeout;
-            let has_grown = !now.growth_since(&first).is_empty();
-            if (has_grown && !force) || (is_over && elapsed >= quiet_period) {
-                self.assess(&first, &now)?;
-                return Ok(Some(first));
-            }
-            if !json && behind > 0 && elapsed >= reported + PROGRESS_INTERVAL {
-                reported = elapsed;
-                report::complain(&format!("{}: waiting for {behind} partitions", self.source.key));
-            }
-        }
-    }
-
-    /// Why the partitions that are behind will not all catch up, and what to do.
-    fn blocker(&mut self, now: &Survey) -> Result<Option<String>, Failure> {
-        let is_paused = self.mirror.is_paused()?;
-        if !self.mirror.has_daemon() {
-            return Ok(Some("no daemon runs, so start it".to_owned()));
-        }
-        let (files, saved) = self.read_state()?;
-        let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
-        let stops = files.control(&self.source.key).without_superseded(&entries).stops;
-        let stop = stops.iter().find(|(((upstream, _), partition), _)| {
-            now.behind(now).any(|((topic, id), _)| {
-                topic == upstream && partition.is_none_or(|partition| partition == *id)
-            })
-        });
-        Ok(match stop {
-            Some((((topic, _), _), stop)) => {
-                Some(format!("{topic} has stopped with {}; see `tidegate status`", stop.reason))
-            }
-            None => is_paused.then(|| "the source is paused; run `tidegate resume`".into()),
-        })
-    }
-
-    /// Records the obstacles that a survey shows.
-    fn assess(&mut self, first: &Survey, now: &Survey) -> Result<(), Failure> {
-        let behind = now.behind(first).map(|((topic, id), _)| format!("{topic} partition {id}"));
-        let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
-        let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
-        for (obstacle, names, seen, fix) in [
-            (Obstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
-            (Obstacle::Behind, &behind, "the copy is behind", cause.as_str()),
-            (Obstacle::TopicsRefused, &now.refused, "topics are left out", "exclude or fix them"),
-        ] {
-            self.summary.obstacles.remove(&obstacle);
-            if !names.is_empty() {
-                let why = format!("{seen} ({}): {fix}", few(names));
-                self.summary.obstacles.insert(obstacle, (Exit::Findings, why));
-            }
-        }
-        Ok(())
-    }
-
-    /// The checks of a source at rest. `first` is `None` if upstream cannot be read.
-    fn check(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
-        let ((files, saved), plan) = (self.read_state()?, self.plan());
-        let scope = Scope { start: Start::Tail(TAIL_MESSAGES), share: 1.0 };
-        let config = self.config;
-        let tails = self.connections.run(async |both| match first {
-            Some(_) => verify::compare(config, &plan, both, saved.clone(), scope).await,
-            None => destination::compare_last(&both.down, &plan, &saved).await,
-        });
-        if tails.exit() != Exit::Ok {
-            let why = "the tails differ or cannot be compared".to_owned();
-            self.summary.obstacles.insert(Obstacle::Tails, (tails.exit(), why));
-        }
-        self.summary.tails = Some(tails);
-        let Some(first) = first else { return self.recall(&files) };
-        if self.args.dry_run || !self.summary.is_refused() {
-            // A topic that upstream has deleted or recreated has no offsets to translate.
-            let entries = saved.values().flat_map(BTreeMap::values).filter(|entry| {
-                let found = first.partitions.get(&(entry.upstream.clone(), entry.partition));
-                found.is_some_and(|it| it.created_at == entry.upstream_created_at)
-            });
-            let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
-            let rules =
-                Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
-            let source = (self.source, &self.names);
-            let (readiness, offsets) = self.connections.run(async |both| {
-                readiness::examine(config, both, source, (&plan.topics, entries), rules).await
-            });
-            (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
-        }
-        match self.survey()? {
-            Some(last) => self.assess(first, &last),
-            None => Ok(()),
-        }
-    }
-
-    /// Records what the daemon and the state files still know of an upstream that is gone.
-    fn recall(&mut self, files: &StateFiles) -> Result<(), Failure> {
-        let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
-        let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
-        LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
-        let copied: BTreeSet<_> = self.topics.iter().map(|topic| &topic.upstream).collect();
-        topics::keep_topics(&mut status, |name| {
-            self.args.topic.is_empty() || copied.contains(name)
-        });
-        let seen_at = status["totals"]["lag_as_of"].as_str().map(str::to_owned);
-        let own = files.usable().filter(|file| file.source == self.source.key);
-        let saved_at = own.map(|file| file.saved_at).max().map_or("never".to_owned(), report::utc);
-        if seen_at.is_some() || self.summary.upstream_seen_at.is_none() {
-            self.summary.missing = Missing::of_status(&status);
-            self.summary.upstream_seen_at = seen_at;
-        }
-        self.summary.warnings.push(match &self.summary.upstream_seen_at {
-            Some(at) => {
-                format!("whether upstream received messages or topics after {at} is unknown")
-            }
-            None => format!(
-                "how much is missing is unknown, because no running daemon has seen every upstream \
-                 end; the positions were last saved {saved_at}"
-            ),
-        });
-        self.summary.warnings.push(offsets::last_sync(&status));
-        self.summary.warnings.extend(offsets::last_readiness(&status));
-        if self.args.rewind_groups {
-            let why = "no group is rewound without upstream; set their offsets at the destination";
-            self.summary.warnings.push(why.to_owned());
-        }
-        Ok(())
-    }
-}
-
-fn peer(error: AdminError) -> Failure {
-    (Exit::Peer, error.to_string())
 }

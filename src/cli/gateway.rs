@@ -9,7 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use tokio::net::{TcpListener, TcpSocket, UnixStream};
 
-use super::{Exit, report};
+use super::Exit;
+use super::report;
 use crate::admin::gateway::GatewayView;
 use crate::admin::tls::Certificate;
 use crate::config::access::{TlsPlan, is_domain};

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, value_parser};
 
-use super::{Exit, default_config, report};
+use super::Exit;
+use super::{default_config, report};
 use crate::config::iggy_connectors::{self, Validated};
 
 const FLAG: &str = "iggy-connectors";

@@ -23,8 +23,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, Registry};
 
-use super::report::utc;
 use crate::config::LogFormat;
+use crate::ops::text::utc;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// Equal lines written per interval.

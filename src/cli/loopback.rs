@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{Exit, report};
+use super::Exit;
+use super::report;
 pub use crate::compat::paths::cli_loopback::*;
 use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions, ServerVersion};

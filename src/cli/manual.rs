@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::{Args, Command};
 use clap_complete::Shell;
 
-use super::{Exit, report};
+use super::Exit;
+use super::report;
 
 #[derive(Debug, Args)]
 pub(super) struct CompletionsArgs {

@@ -1,28 +1,22 @@
-//! The command line: arguments, one file per subcommand, exit codes, logging, the state
-//! directory.
+//! The command line. Each subcommand has a file that defines its arguments and prints its result;
+//! the logic of the larger ones is in [`crate::ops`].
 //!
-//! Results go to standard output, errors and logs to standard error; with `--json` both results
-//! and errors are one JSON object on standard output. A wrong command line exits with 2 like a
-//! wrong configuration.
+//! Results go to standard output, and errors and logs to standard error. With `--json`, both
+//! results and errors are one JSON object on standard output. A wrong command line exits with 2,
+//! like a wrong configuration.
 
 #[cfg(test)]
 mod advice_tests;
 pub mod check;
-mod check_group;
-mod check_listeners;
-pub mod check_online;
-mod check_snapshot;
-mod clusters;
 pub(crate) mod command;
 mod config_command;
 mod confirm;
 mod cutover;
-pub(crate) mod dead_letters;
+mod dead_letters;
 mod default_config;
-mod exit;
+mod failback;
 mod gateway;
 mod iggy_connectors;
-mod local_source;
 pub mod log;
 pub mod loopback;
 mod manual;
@@ -31,28 +25,22 @@ mod manual_tests;
 mod panics;
 mod plan;
 mod plugin;
-mod readiness;
 mod remote;
 pub mod report;
 pub mod route;
-mod route_mapping;
 pub mod run;
-mod saved_state;
-mod shared_source;
 pub mod state;
-pub mod statedir;
-mod topics;
 mod verify;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use exit::Exit;
 #[doc(hidden)]
 pub use remote::parse_admin_address;
 
 use self::command::command_line;
 pub use crate::compat::paths::cli::*;
+pub use crate::ops::exit::Exit;
 
 /// Runs the process's command line.
 pub fn main() -> ExitCode {

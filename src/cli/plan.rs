@@ -1,5 +1,4 @@
-//! `tidegate plan`: what each mirror would create, change and copy. It changes nothing, and reads
-//! the state directory without the lock, so it can run beside a daemon.
+//! `tidegate plan`: the arguments and the output. [`crate::ops::plan`] does the work.
 
 use std::cmp::Reverse;
 use std::path::PathBuf;
@@ -9,16 +8,12 @@ use indicatif::{HumanBytes, HumanCount};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::check_online::outlook::{self, Action, Outlook, TopicOutlook};
-use super::clusters::Connections;
-use super::saved_state::{Failure, SavedState};
-use super::statedir::{self, StateDirError};
-use super::{Exit, readiness, report};
+use super::report;
 use crate::batch::TopicName;
-use crate::config::{Config, Partitions};
-use crate::control::offsets::Rules;
-use crate::statefile::StateFiles;
-use crate::statefile::inspect::newest_feeds;
+use crate::ops::check::online::dry_run::{Action, Outlook, TopicOutlook};
+use crate::ops::exit::Exit;
+use crate::ops::plan::plan;
+use crate::ops::readiness;
 use crate::status::advice::is_unprintable;
 use crate::status::readiness::Readiness;
 
@@ -56,11 +51,11 @@ struct Totals {
 }
 
 pub(super) fn run(args: &PlanArgs) -> Exit {
-    let config = match super::saved_state::load_config(&args.config) {
-        Ok(config) => super::saved_state::without_cut_over(config),
+    let config = match crate::ops::state::saved::load_config(&args.config) {
+        Ok(config) => crate::ops::state::saved::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    let (mirrors, reports): (Vec<_>, Vec<_>) = match ask(&config, args.source.as_deref()) {
+    let (mirrors, reports): (Vec<_>, Vec<_>) = match plan(&config, args.source.as_deref()) {
         Ok(both) => both.into_iter().unzip(),
         Err((exit, why)) => return report::fail(args.json, exit, &why),
     };
@@ -77,49 +72,6 @@ pub(super) fn run(args: &PlanArgs) -> Exit {
         }
     }
     if totals.blocked + totals.refused == 0 { Exit::Ok } else { Exit::Findings }
-}
-
-/// A balanced mirror cannot be cut over, so it has no readiness report.
-fn ask(
-    config: &Config,
-    source: Option<&str>,
-) -> Result<Vec<(Outlook, Option<Readiness>)>, Failure> {
-    let all = config.mirrors.iter();
-    let chosen: Vec<_> =
-        all.clone().filter(|it| source.is_none_or(|key| *it.key == *key)).collect();
-    if chosen.is_empty() {
-        let keys: Vec<&str> = all.map(|it| &*it.key).collect();
-        let why = match source.filter(|_| !keys.is_empty()) {
-            Some(key) => format!("{key:?} is not a mirror; the mirrors are: {}", keys.join(", ")),
-            None => "the configuration has no mirror; `tidegate check` covers other sources".into(),
-        };
-        return Err((Exit::Usage, why));
-    }
-    let dir = &config.daemon.state_dir;
-    let files = match statedir::read(dir) {
-        Err(StateDirError::Missing(_)) => StateFiles::default(),
-        files => files.map_err(|error| (Exit::State, error.to_string()))?,
-    };
-    let saved = SavedState::with_local(config, files);
-    chosen.iter().try_for_each(|it| saved.require(&it.key))?;
-    let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
-    let each = chosen.into_iter().map(|source| {
-        let connections = Connections::new(config, source);
-        let mut connections = connections.map_err(|error| (Exit::Findings, error.to_string()))?;
-        connections.run(async |clusters| {
-            let outlook = outlook::ask(config, clusters, source, &files, running).await?;
-            if source.partitions != Partitions::Preserve {
-                return Ok((outlook, None));
-            }
-            let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
-            let topics = (&outlook.selected.plan.topics[..], entries.iter());
-            let source = (&**source, &readiness::names(config, source));
-            let rules = Rules { is_dry: true, ..Rules::default() };
-            let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
-            Ok((outlook, Some(readiness)))
-        })
-    });
-    each.collect()
 }
 
 impl Totals {

@@ -1,16 +1,14 @@
-//! Plug-ins on the command line: the hidden `tidegate plugin-host`, and the findings of `check`.
+//! The hidden `tidegate plugin-host`, the child process in which the daemon runs a plug-in's
+//! library.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 
-use super::exit::Exit;
-use super::log;
-use super::report::{self, Class, Finding};
-use crate::config::{Abi, RoutedPlan, SourcePlan};
+use super::Exit;
+use super::{log, report};
 use crate::shard::driver::plugin::{detach, serve};
-use crate::workers::plugin::inspect;
 
 /// Arguments of `tidegate plugin-host`, which only the daemon runs.
 #[derive(Debug, Args)]
@@ -41,26 +39,4 @@ pub(super) fn host(args: &HostArgs, level: Option<&str>) -> Exit {
             Exit::Usage
         }
     }
-}
-
-/// What a source's library shows without being loaded. Offline, an absent one is only a warning,
-/// because the file may be meant for another host.
-pub(super) fn findings(source: &RoutedPlan, is_offline: bool) -> Vec<Finding> {
-    let SourcePlan::Plugin(plan) = &source.source else { return Vec::new() };
-    let note = |key: &str, seen: String| {
-        Finding::note(format!("sources.{}.{key}", source.delivery.key), seen)
-    };
-    let unusable = inspect(plan).err().map(|error| Finding {
-        class: if is_offline && !plan.path.exists() { Class::Warning } else { Class::Config },
-        advice: "name a library that is built for this ABI, or change abi".into(),
-        ..note("path", error.to_string())
-    });
-    let seen = "Iggy's plug-ins declare no mode: one that deletes upstream data during its poll \
-                can lose it in a crash, a stop or a restart";
-    let undeclared = (plan.abi == Abi::Iggy).then(|| Finding {
-        class: Class::Warning,
-        advice: "make sure that the plug-in deletes or marks data only after the ack".into(),
-        ..note("abi", seen.into())
-    });
-    unusable.into_iter().chain(undeclared).collect()
 }

@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::report::{self, Class, Finding};
-use super::{Exit, route_mapping};
+use super::Exit;
+use super::report;
 use crate::batch::TopicName;
 pub use crate::compat::paths::cli_route::*;
-use crate::config::{Assertion, Config, RoutedPlan, Sample, TableName};
+use crate::config::{Config, RoutedPlan, Sample, TableName};
 use crate::fanout::explain::{Explained, Explanation, explain_sample};
+use crate::ops::route_mapping;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum RouteAction {
@@ -120,45 +121,6 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
 
 fn explain_for(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {
     explain_sample(&source.delivery, source.rows().as_ref(), sample)
-}
-
-/// Runs the configuration's routing tests for `tidegate check`.
-pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for source in plan.routed.iter().filter(|source| !source.delivery.tests.is_empty()) {
-        if source.delivery.route().is_some_and(|route| route.url.is_some()) {
-            let subject = format!("sources.{}.tests", source.delivery.key);
-            findings.push(Finding::note(subject, "not run, because mapping_url was not fetched"));
-            continue;
-        }
-        findings.extend(source.delivery.tests.iter().filter_map(|test| {
-            let subject = format!("{} on line {}", test.path, test.line);
-            Some(Finding {
-                class: Class::Other,
-                expected: "what the test expects of the message".to_owned(),
-                advice: "correct the routing or the test".to_owned(),
-                ..Finding::note(subject, failure(source, test)?)
-            })
-        }));
-    }
-    findings
-}
-
-/// Why a test fails, if it does.
-fn failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
-    let messages = match explain_for(source, &test.sample) {
-        Ok(explained) => explained,
-        Err(error) => return Some(error),
-    };
-    let differs = messages.iter().find_map(|(it, _)| Some((it.differs(&test.expect)?, it)));
-    let (difference, explanation) = differs.or_else(|| {
-        let payloads: Vec<&str> = messages.iter().filter_map(|it| it.1.as_deref()).collect();
-        let payload = (!payloads.is_empty()).then(|| payloads.join("\n"));
-        let expected = test.expect_payload.as_ref().filter(|it| Some(*it) != payload.as_ref())?;
-        let seen = payload.as_deref().unwrap_or("none");
-        Some((format!("payload {seen}, expected {expected}"), &messages[0].0))
-    })?;
-    Some(format!("{difference}; {}", explanation.why.join("; ")))
 }
 
 fn find<'p>(plan: &'p Config, source: &str) -> Result<&'p RoutedPlan, String> {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use clap::Args;
 
-use super::statedir::{self, StateDir, StateDirError};
-use super::{Exit, panics, report, route_mapping};
+use super::Exit;
+use super::{panics, report};
 use crate::admin::{self, AdminServer, Board, Daemon, Reloads};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
@@ -20,6 +20,8 @@ use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
 use crate::daemon::observer::Observer;
+use crate::ops::route_mapping;
+use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
 use crate::shard::driver::files::FileFaults;

@@ -1,49 +1,34 @@
-//! `tidegate state show | reset | rebuild | export`: inspects and changes saved positions.
+//! `tidegate state show | reset | rebuild | export`: the arguments and the output of the commands
+//! that inspect and change saved positions.
 //!
-//! `show` takes no lock and can run beside a daemon. `reset` takes the lock, asks for confirmation,
-//! and renames files instead of deleting them; for one topic or partition it rewrites them
-//! ([`forget`]). Neither reads passwords or tokens. [`rebuild`] takes the lock, queries the
-//! clusters, and asks for confirmation. Beside a daemon, the lock is that of one source
-//! ([`LocalSource`]). For a source of a group, the state and the lock are in etcd
-//! ([`shared`]).
-#![allow(clippy::disallowed_methods)] // an operator's command, no shard runs
+//! `show` takes no lock and can run beside a daemon. The other commands take the source's lock and
+//! ask for confirmation; their logic is in [`crate::ops::state`] and [`crate::ops::rebuild`]. Only
+//! `rebuild` reads passwords and tokens, because it queries the clusters.
 
 mod control;
-mod export;
-mod forget;
 pub mod rebuild;
 mod routed;
-mod shared;
-mod store;
 
-use std::io::{self, IsTerminal};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 
 use self::control::ControlReport;
-use self::forget::{Removed, Selection};
-use super::Exit;
-use super::confirm::{Declined, confirm};
-use super::local_source::LocalSource;
-use super::remote::SourceHandle;
-use super::report::{self, table, utc};
-use super::saved_state::{Failure, Location, SavedState};
-use super::shared_source::SharedSource;
-use super::statedir;
+use super::confirm::Terminal;
+use super::remote::{DaemonFlags, SourceHandle};
+use super::report;
 use crate::batch::TopicName;
 pub use crate::compat::paths::cli_state::*;
-use crate::config::{self, Config};
-use crate::shard::driver::clock::wall;
-use crate::shard::driver::files;
+use crate::ops::exit::{Exit, Stop};
+use crate::ops::state::forget::{Removed, Selection};
+use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
+use crate::ops::state::saved::{Location, SavedState};
+use crate::ops::state::{self, check_source, load};
+use crate::ops::text::{table, utc};
 use crate::statefile::StateFiles;
-use crate::statefile::control::ControlState;
-use crate::statefile::inspect::{
-    FeedReport, FileReport, FoundFile, SourceReport, TopicReport, report as merge,
-};
-use crate::statefile::routed::OFFSETS_KIND;
+use crate::statefile::inspect::{FeedReport, FileReport, SourceReport, report as merge};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StateAction {
@@ -56,7 +41,7 @@ pub(super) enum StateAction {
     /// diverged, or set the position of a partition
     Rebuild(rebuild::RebuildArgs),
     /// Move the state of a group's sources from etcd into state_dir, to run without coordination
-    Export(export::ExportArgs),
+    Export(ExportArgs),
 }
 
 /// Arguments of `tidegate state show`.
@@ -95,66 +80,33 @@ pub struct ResetArgs {
     pub json: bool,
 }
 
+/// Arguments of `tidegate state export`.
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// Configuration file
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Only this source
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
 impl StateAction {
     pub fn run(&self, json: bool) -> Exit {
         let result = match self {
             Self::Show(args) => show(args),
             Self::Reset(args) => reset(args),
             Self::Rebuild(args) => rebuild::run(args),
-            Self::Export(args) => export::run(args),
+            Self::Export(args) => export(args),
         };
-        exit_of(json, result)
+        report::exit_or_fail(json, result)
     }
-}
-
-pub(crate) fn exit_of(json: bool, result: Result<Exit, Stop>) -> Exit {
-    match result {
-        Ok(exit) => exit,
-        Err(Stop::Config(errors)) => report::fail_config(json, &errors),
-        Err(Stop::Other(exit, message)) => report::fail(json, exit, &message),
-    }
-}
-
-/// Why a command did not do what was asked.
-pub(crate) enum Stop {
-    Config(config::ConfigErrors),
-    Other(Exit, String),
-}
-
-impl From<Declined> for Stop {
-    fn from(Declined(why): Declined) -> Stop {
-        Stop::Other(Exit::Usage, why.to_owned())
-    }
-}
-
-impl From<Failure> for Stop {
-    fn from((exit, message): Failure) -> Stop {
-        Stop::Other(exit, message)
-    }
-}
-
-impl From<statedir::StateDirError> for Stop {
-    fn from(error: statedir::StateDirError) -> Stop {
-        Stop::Other(Exit::State, error.to_string())
-    }
-}
-
-fn load(path: &Path) -> Result<Config, Stop> {
-    Config::load_without_credentials(path).map_err(Stop::Config)
-}
-
-/// `file` tells how to reach a daemon that runs.
-fn lock_local<'a>(plan: &'a Config, key: &'a str, file: &Path) -> Result<LocalSource<'a>, Failure> {
-    LocalSource::lock(plan, key, || SourceHandle::new(key, file, None, None, None))
-}
-
-/// Asks for confirmation, unless `--yes` has given it.
-fn ask(is_confirmed: bool, question: &str, lines: &[String]) -> Result<(), Declined> {
-    if is_confirmed {
-        return Ok(());
-    }
-    let (stdin, lines) = (io::stdin(), lines.iter().map(String::as_str).collect::<Vec<_>>());
-    confirm(question, &lines, stdin.is_terminal(), &mut stdin.lock())
 }
 
 /// What `state show --json` prints.
@@ -203,7 +155,7 @@ pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
             Some(Location::StateDir) | None => plan.coordination.as_ref().map(|_| "state_dir"),
         },
         error: saved.require(&entries.source).err().map(|(_, why)| why),
-        control: ControlReport::new(&control::current(files, &entries.source)),
+        control: ControlReport::new(&state::control::current(files, &entries.source)),
         checkpoints: routed::checkpoints(files, &entries.source),
         snapshots: routed::snapshots(files, &entries.source),
         entries,
@@ -222,20 +174,6 @@ pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
     let broken = files.iter().any(|file| file.state.is_err());
     let unavailable = saved.elsewhere.keys().find_map(|source| saved.require(source).err());
     Ok(if broken { Exit::State } else { unavailable.map_or(Exit::Ok, |(exit, _)| exit) })
-}
-
-/// Checks that the source exists in the configuration or has state.
-fn check_source(plan: &Config, saved: &SavedState, source: &str) -> Result<(), Stop> {
-    let mut known: Vec<&str> = plan.sources().map(|(key, _)| &**key).collect();
-    known.extend(saved.files.iter().map(|file| &*file.source).chain(saved.files.controlled()));
-    known.extend(saved.elsewhere.keys().map(|key| &**key));
-    known.sort_unstable();
-    known.dedup();
-    if known.contains(&source) {
-        return Ok(());
-    }
-    let message = format!("there is no source {source:?}; expected one of {}", known.join(", "));
-    Err(Stop::Other(Exit::Usage, message))
 }
 
 fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
@@ -353,117 +291,36 @@ fn feed_details(feed: &FeedReport) -> String {
 }
 
 pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
-    let mut plan = load(&args.config)?;
-    let written = match args.topic {
-        Some(_) => None,
-        None => store::written_direction(&args.config, &plan, &args.source)?,
+    let request = ResetRequest {
+        config: &args.config,
+        source: args.source.clone(),
+        selection: args
+            .topic
+            .as_deref()
+            .map(|topic| Selection { topic, partition: args.partition }),
+        operator: &Terminal { yes: args.yes, json: args.json },
+        connect: &|| SourceHandle::connect(&args.source, &args.config, &DaemonFlags::default()),
     };
-    written.iter().for_each(|direction| plan.set_direction(&args.source, direction));
-    if let Some(source) = SharedSource::open(&plan, &args.source)? {
-        return shared::reset(args, &plan, source, written);
+    match state::reset::reset(&request)? {
+        ResetOutcome::NothingSaved => print_set_aside(args, &[], "no saved positions"),
+        ResetOutcome::Source { aside, next_start } => print_set_aside(args, &aside, next_start),
+        ResetOutcome::Part { selection, removed } => print_removed(args, selection, &removed),
     }
-    let local = lock_local(&plan, &args.source, &args.config)?;
-    let dir = local.dir;
-    let saved = SavedState { files: local.read()?, ..SavedState::default() };
-    check_source(&plan, &saved, &args.source)?;
-    let files = saved.files.of(&args.source);
-    if let Some(topic) = &args.topic {
-        let selection = Selection { topic, partition: args.partition };
-        return reset_some(args, &plan, dir, &files, selection);
-    }
-    let has_control = files.controlled().next().is_some();
-    if !files.is_empty() || has_control {
-        let mut lines: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
-        let (source, count) = (&args.source, files.len());
-        lines.push(next_start(&plan, &files, source).to_owned());
-        let question = format!("Forget the positions of {source:?}, {count} file(s)?");
-        ask(args.yes, &question, &lines)?;
-    }
-    end_import(args, &plan)?;
-    written.map_or(Ok(()), |direction| store::set_direction(dir, &args.source, &direction))?;
-    control::remember(dir, &plan, &files, &args.source)?;
-    let moved = set_aside(&files).map_err(|(path, error)| {
-        let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
-        Stop::Other(Exit::State, message)
-    })?;
-    let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
-    control::write(dir, &files, &args.source, &kept)
-        .map_err(|message| Stop::Other(Exit::State, message))?;
+    Ok(Exit::Ok)
+}
+
+fn print_set_aside(args: &ResetArgs, aside: &[(String, String)], conclusion: &str) {
     if args.json {
-        let list: Vec<_> = moved.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
-        report::out(&json!({"source": args.source, "set_aside": list}).to_string());
-    } else if moved.is_empty() && !has_control {
-        report::out(&format!("{}: no saved positions", args.source));
-    } else {
-        for (from, to) in &moved {
-            report::out(&format!("{from} is now {to}"));
-        }
-        report::out(&format!("{}: {}", args.source, next_start(&plan, &files, &args.source)));
+        let list: Vec<_> = aside.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
+        return report::out(&json!({"source": args.source, "set_aside": list}).to_string());
     }
-    Ok(Exit::Ok)
+    for (from, to) in aside {
+        report::out(&format!("{from} is now {to}"));
+    }
+    report::out(&format!("{}: {conclusion}", args.source));
 }
 
-/// Keeps the next start from taking the position in `import_state` for the one that is reset.
-fn end_import(args: &ResetArgs, plan: &Config) -> Result<(), Stop> {
-    let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
-    let Some(path) = plan.imports.get(source) else { return Ok(()) };
-    let marker = crate::control::import::mark(dir, source).map_err(|error| {
-        Stop::Other(Exit::State, format!("writing to {dir:?} failed: {error}; nothing was reset"))
-    })?;
-    if !args.json {
-        report::out(&format!("{source}: {path:?} is not imported unless {marker:?} is removed"));
-    }
-    Ok(())
-}
-
-/// What a source does at its next start without the positions in `files`.
-fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
-    let routed = plan.routed.iter().find(|it| *it.delivery.key == *source);
-    // Without a position, only the configuration tells the kind.
-    let is_capture = routed.filter(|_| files.is_empty()).map(|it| it.capture().is_some());
-    let opaque = files.newest_opaque(source);
-    if opaque.iter().any(|(_, it)| it.checkpoint.kind != OFFSETS_KIND) || is_capture == Some(false)
-    {
-        return "the next start begins as the first one did, so messages may be sent again; unread \
-            ones are skipped if initial_offset is \"latest\" or \"now\", and exclude_columns does \
-            not follow earlier renames";
-    }
-    if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
-        return "the next start begins where the replication slot was confirmed, or creates a new \
-            slot and begins there; earlier changes are not captured";
-    }
-    "the next start begins at initial_offset, or at the first message if from and to were swapped; \
-     a destination that has messages already is handled by on_nonempty_destination"
-}
-
-/// Resets one topic or partition of a source.
-fn reset_some(
-    args: &ResetArgs,
-    plan: &Config,
-    dir: &Path,
-    files: &StateFiles,
-    selection: Selection<'_>,
-) -> Result<Exit, Stop> {
-    let state_stop = |message| Stop::Other(Exit::State, message);
-    let rewrite = forget::plan(files, selection, wall().0).map_err(state_stop)?;
-    let before = control::current(files, &args.source);
-    let kept = control::without(before.clone(), selection);
-    if rewrite.removed.is_empty() && kept == before {
-        return Err(Stop::Other(Exit::Usage, nothing_matches(args, files, selection)));
-    }
-    let lines: Vec<String> = rewrite.removed.iter().map(removed_text).collect();
-    let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
-    ask(args.yes, &question, &lines)?;
-    end_import(args, plan)?;
-    control::remember(dir, plan, files, &args.source)?;
-    forget::write(dir, files, &rewrite.states).map_err(state_stop)?;
-    let kept = control::remembering(kept, plan, files, &args.source);
-    control::write(dir, files, &args.source, &kept).map_err(state_stop)?;
-    tell_removed(args, selection, &rewrite.removed);
-    Ok(Exit::Ok)
-}
-
-fn tell_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed]) {
+fn print_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed]) {
     if args.json {
         let removed: Vec<_> = removed.iter().map(removed_json).collect();
         return report::out(&json!({"source": args.source, "removed": removed}).to_string());
@@ -478,29 +335,6 @@ fn tell_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed])
     ));
 }
 
-fn nothing_matches(args: &ResetArgs, files: &[FoundFile], selection: Selection<'_>) -> String {
-    let merged = merge(files);
-    let feeds = merged.sources.iter().flat_map(|source| &source.feeds);
-    let mut known: Vec<String> = feeds
-        .map(|feed| {
-            let TopicReport { stream, topic } = &feed.upstream;
-            format!("{stream}/{topic} partition {}", feed.partition)
-        })
-        .collect();
-    known.dedup();
-    let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
-    format!(
-        "no position of {} is saved for source {:?}; saved are: {known}; nothing was changed",
-        selection.text(),
-        args.source
-    )
-}
-
-fn removed_text(removed: &Removed) -> String {
-    let Removed { file, upstream, partition, position, .. } = removed;
-    format!("{upstream} partition {partition}, position {position}, from {file}")
-}
-
 fn removed_json(removed: &Removed) -> serde_json::Value {
     let topic = |name: &TopicName| json!({"stream": *name.stream, "topic": *name.topic});
     json!({
@@ -512,32 +346,15 @@ fn removed_json(removed: &Removed) -> serde_json::Value {
     })
 }
 
-/// Renames the files so that the daemon ignores them.
-fn set_aside(files: &[FoundFile]) -> Result<Vec<(String, String)>, (String, io::Error)> {
-    // Microseconds keep the names of two resets within one second distinct.
-    let stamp = wall().0;
-    let aside = |file: &FoundFile| {
-        let to = files::set_aside(Path::new(&file.file), stamp);
-        to.map(|to| (file.file.clone(), to.display().to_string()))
-            .map_err(|error| (file.file.clone(), error))
-    };
-    files.iter().map(aside).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn asked(terminal: bool, mut answer: &[u8]) -> bool {
-        confirm("Forget orders?", &[], terminal, &mut answer).is_ok()
-    }
-
-    #[test]
-    fn only_a_clear_yes_on_a_terminal_forgets_positions() {
-        assert!(asked(true, b"y\n") && asked(true, b" yes \n"));
-        for answer in [&b""[..], b"\n", b"n\n", b"yep\n", b"orders\n", b"\xff\n"] {
-            assert!(!asked(true, answer), "{answer:?}");
-        }
-        assert!(!asked(false, b"y\n"));
-    }
+fn export(args: &ExportArgs) -> Result<Exit, Stop> {
+    let terminal = Terminal { yes: args.yes, json: args.json };
+    let keys = state::export::export(&args.config, args.source.as_deref(), &terminal)?;
+    report::out(&match (args.json, keys.is_empty()) {
+        (true, _) => json!({"exported": keys}).to_string(),
+        (false, true) => "etcd has no state to export".to_owned(),
+        (false, false) => "remove [coordination] before the next start, or the group adopts the \
+                           state again"
+            .to_owned(),
+    });
+    Ok(Exit::Ok)
 }

@@ -1,39 +1,17 @@
-//! `tidegate verify`: compares the topics of mirrors with their copies, up to the saved positions.
-//!
-//! `compare` reads one partition, [`read`] runs many side by side, and [`outcome`] reports. The
-//! state files are read without the lock. A running daemon saves a new offset map before it sends
-//! under it, so a difference counts only if the map is still the same afterwards.
+//! `tidegate verify`: the arguments and the output. [`crate::ops::verify`] does the work.
 
-mod compare;
-pub(super) mod difference;
-pub(super) mod outcome;
-mod read;
-mod spans;
-
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use self::compare::Tally;
-use self::outcome::{Outcome, Verified};
-use self::read::{Job, Reader};
-pub(super) use self::read::{Saved, Scope, Start};
-use super::clusters::{Clusters, Connections};
-use super::saved_state::{Failure, SavedState};
-use super::{Exit, report, topics};
-use crate::admin_client::{ClusterAdmin, try_side_by_side};
-use crate::batch::TopicName;
-use crate::config::{Config, MirrorPlan, Partitions, TopicPlan, value};
+use super::{Exit, report};
+use crate::config::value;
+use crate::ops::verify::outcome::{self, Verified};
+use crate::ops::verify::{Scope, Start, Tally, VerifyRequest, verify_all};
 use crate::shard::driver::clock::wall;
-use crate::statefile::inspect::newest_feeds;
-use crate::statefile::{FeedState, StateFiles};
 use crate::time::{Timestamp, UnixMicros};
-
-/// The most comparisons of one partition whose offset map keeps changing.
-const ROUNDS: usize = 3;
 
 /// Arguments of `tidegate verify`.
 #[derive(Debug, Args)]
@@ -81,12 +59,18 @@ fn share(text: &str) -> Result<f64, &'static str> {
 
 /// Runs the command and reports.
 pub(super) fn run(args: &VerifyArgs) -> Exit {
-    let config = match super::saved_state::load_config(&args.config) {
+    let config = match crate::ops::state::saved::load_config(&args.config) {
         Ok(config) if args.topic.is_some() => config,
-        Ok(config) => super::saved_state::without_cut_over(config),
+        Ok(config) => crate::ops::state::saved::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    let sources = match verify_all(&config, args) {
+    let start = args.since.map_or(Start::First, Start::Since);
+    let request = VerifyRequest {
+        source: args.source.as_deref(),
+        topic: args.topic.as_deref(),
+        scope: Scope { start, share: args.sample.unwrap_or(1.0) },
+    };
+    let sources = match verify_all(&config, &request, || progress_bar(args.json)) {
         Ok(sources) => sources,
         Err(message) => return report::fail(args.json, Exit::Usage, &message),
     };
@@ -106,186 +90,11 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
     exit
 }
 
-fn verify_all(config: &Config, args: &VerifyArgs) -> Result<Vec<Verified>, String> {
-    let (mut mirrors, mut skipped) = (Vec::new(), Vec::new());
-    match &args.source {
-        Some(source) => mirrors.push(exact_mirror(config, source)?),
-        None => config.sources().for_each(|(key, _)| match exact_mirror(config, key) {
-            Ok(mirror) => mirrors.push(mirror),
-            Err(why) => skipped.push(Verified::refused(key, Exit::Ok, format!("skipped: {why}"))),
-        }),
-    }
-    if mirrors.is_empty() {
-        let lines: String = skipped.iter().map(|it| format!("\n{}", it.text())).collect();
-        return Err(format!("the configuration has no mirror that can be verified{lines}"));
-    }
-    let start = args.since.map_or(Start::First, Start::Since);
-    let scope = Scope { start, share: args.sample.unwrap_or(1.0) };
-    let bar = progress_bar(args.json);
-    let topic = args.topic.as_deref();
-    let each = |source: &MirrorPlan| match Connections::new(config, source) {
-        Ok(mut connections) => connections.run(async |clusters| {
-            verify_source(&Reader { config, source, clusters, scope, bar: &bar }, topic).await
-        }),
-        Err(error) => Some(Verified::refused(&source.key, Exit::Peer, error.to_string())),
-    };
-    let mut verified: Vec<Verified> = mirrors.into_iter().filter_map(each).collect();
-    bar.finish_and_clear();
-    if let Some(topic) = topic.filter(|_| verified.is_empty()) {
-        return Err(format!(
-            "no mirror copies a topic {topic:?}; expected STREAM/TOPIC by the upstream names, as \
-             `tidegate state show` lists them"
-        ));
-    }
-    verified.extend(skipped);
-    Ok(verified)
-}
-
-/// The source, if each of its destination partitions is the copy of one upstream partition.
-pub(super) fn exact_mirror<'a>(config: &'a Config, key: &str) -> Result<&'a MirrorPlan, String> {
-    match config.mirrors.iter().find(|mirror| *mirror.key == *key) {
-        Some(mirror) if mirror.partitions == Partitions::Preserve => Ok(mirror),
-        Some(_) => Err(format!(
-            "source {key:?} has partitions = \"balanced\", so the offsets of its copies are unknown"
-        )),
-        None if config.sources().any(|(known, _)| **known == *key) => {
-            Err(format!("source {key:?} is routed, so the offsets of its messages are unknown"))
-        }
-        None => {
-            let known: Vec<&str> = config.sources().map(|(key, _)| &**key).collect();
-            Err(format!("there is no source {key:?}; expected one of {}", known.join(", ")))
-        }
-    }
-}
-
 /// It is drawn on standard error, and only if that is a terminal.
 fn progress_bar(is_hidden: bool) -> ProgressBar {
     let template = "{wide_bar} {human_pos}/{human_len} messages, {eta} left";
     let style = ProgressStyle::with_template(template).expect("a valid template");
     if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(0).with_style(style) }
-}
-
-/// The state files of a source, all of them readable, and their newest entries.
-pub(super) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Saved), Failure> {
-    let state = SavedState::read(config).map_err(|error| (Exit::State, error.to_string()))?;
-    state.require(key)?;
-    let files = state.files;
-    let own = files.of(key);
-    if let Some(error) = own.iter().find_map(|file| file.state.as_ref().err()) {
-        return Err((Exit::State, error.to_string()));
-    }
-    let mut saved = Saved::new();
-    for entry in newest_feeds(own.usable()) {
-        let (upstream, downstream) = (entry.upstream.clone(), entry.downstream.clone());
-        saved.entry(TopicPlan { upstream, downstream }).or_default().insert(entry.partition, entry);
-    }
-    Ok((files, saved))
-}
-
-/// `None` if the source does not have the wanted topic.
-async fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> {
-    let Reader { config, source, clusters, .. } = *reader;
-    let (files, saved) = match read_state(config, &source.key) {
-        Ok(state) => state,
-        Err((exit, why)) => return Some(Verified::refused(&source.key, exit, why)),
-    };
-    let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
-    let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
-    match topics::discover(config, source, clusters).await {
-        Ok(found) => {
-            all.extend(found.plan.topics);
-            for (topic, _) in &found.copies {
-                all.remove(topic);
-                copies += usize::from(is_wanted(&topic.upstream));
-            }
-            let to = &source.to.key;
-            let skipped =
-                format!("{copies} matching topics are skipped as copies from cluster {to}");
-            problems.extend((copies > 0).then_some((Exit::Ok, skipped)));
-            let refused: Vec<_> =
-                found.refused.iter().filter(|it| is_wanted(&it.upstream)).collect();
-            problems.extend(refused.iter().map(|it| (Exit::Ok, refusal_text(it))));
-            let counts = try_side_by_side(&refused, async |refusal| {
-                Ok(clusters
-                    .up
-                    .topic(&refusal.upstream)
-                    .await?
-                    .map_or(0, |info| info.messages_count))
-            });
-            match counts.await {
-                Ok(counts) => refused_messages = counts.into_iter().sum(),
-                Err(why) => problems.push((Exit::Peer, why.to_string())),
-            }
-        }
-        Err(why) => problems.push((Exit::Peer, format!("the topics cannot be listed: {why}"))),
-    }
-    let topics: Vec<TopicPlan> = all.into_iter().filter(|it| is_wanted(&it.upstream)).collect();
-    if topics.is_empty() && problems.is_empty() && wanted.is_some() {
-        return None;
-    }
-    if saved.is_empty() && (copies == 0 || !topics.is_empty()) {
-        let dir = config.daemon.state_dir.display();
-        problems.push((
-            Exit::State,
-            format!("no position is saved in {dir}, so nothing can be compared"),
-        ));
-    }
-    let outcomes = compare_topics(reader, &topics, saved).await;
-    Some(Verified { source: source.key.clone(), outcomes, problems, refused_messages })
-}
-
-pub(super) fn refusal_text(refusal: &topics::Refusal) -> String {
-    format!("{}: matches and is not copied: {}", refusal.upstream, refusal.why)
-}
-
-/// Compares a part of every partition of the source's listed topics, without a progress bar.
-pub(super) async fn compare(
-    config: &Config,
-    source: &MirrorPlan,
-    clusters: &Clusters,
-    saved: Saved,
-    scope: Scope,
-) -> Verified {
-    let reader = Reader { config, source, clusters, scope, bar: &ProgressBar::hidden() };
-    let outcomes = compare_topics(&reader, &source.topics, saved).await;
-    Verified { source: source.key.clone(), outcomes, problems: Vec::new(), refused_messages: 0 }
-}
-
-async fn compare_topics(
-    reader: &Reader<'_>,
-    topics: &[TopicPlan],
-    mut saved: Saved,
-) -> Vec<Outcome> {
-    let jobs: Vec<Job<'_>> = topics.iter().flat_map(|topic| Job::all(topic, &saved)).collect();
-    let mut outcomes = reader.run(&jobs).await;
-    for _ in 1..ROUNDS {
-        let is_wrong = |it: &Outcome| matches!(it.verdict.exit(), Exit::Findings | Exit::State);
-        let has_wrong = outcomes.iter().any(is_wrong);
-        let newer = has_wrong.then(|| read_state(reader.config, &reader.source.key));
-        let Some(Ok((_, newer))) = newer else { break };
-        let mut jobs = Vec::new();
-        outcomes.retain(|outcome| {
-            let [before, now] = [&saved, &newer].map(|saved| entry_of(saved, outcome));
-            let changed = now.filter(|now| {
-                is_wrong(outcome)
-                    && before.is_none_or(|it| (it.epoch, &it.deltas) != (now.epoch, &now.deltas))
-            });
-            jobs.extend(changed.map(Job::Compare));
-            changed.is_none()
-        });
-        if jobs.is_empty() {
-            break;
-        }
-        outcomes.extend(reader.run(&jobs).await);
-        saved = newer;
-    }
-    outcomes.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
-    outcomes
-}
-
-fn entry_of<'a>(saved: &'a Saved, outcome: &Outcome) -> Option<&'a FeedState> {
-    saved.get(&outcome.topic)?.get(&outcome.partition?)
 }
 
 #[cfg(test)]

@@ -3,11 +3,13 @@
 use super::commands::RunArgs;
 use super::config::Plan;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
-use crate::cli::report::Finding;
 use crate::cli::run::{DaemonArgs, EVERY_CAPTURE, serve};
-use crate::cli::{Exit, check_online, route};
 use crate::config::Config;
 use crate::daemon::announce::Announcer;
+use crate::ops::check::check_assertions;
+use crate::ops::check::online;
+use crate::ops::exit::Exit;
+use crate::ops::finding::Finding;
 use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
 use crate::statefile::inspect::FoundFile;
 
@@ -21,12 +23,12 @@ pub fn run(plan: &Plan, args: &RunArgs) -> Exit {
 
 /// What the clusters and databases of the plan say. `running`: a daemon holds the state `files`.
 pub fn findings(plan: &Plan, files: &[FoundFile], running: bool) -> Vec<Finding> {
-    check_online::check(&plan.into(), &files.to_vec().into(), running)
+    online::check(&plan.into(), &files.to_vec().into(), running)
 }
 
 /// Runs the configuration's routing tests.
 pub fn test_findings(plan: &Plan) -> Vec<Finding> {
-    route::check_assertions(&plan.into())
+    check_assertions(&plan.into())
 }
 
 impl NullSink {

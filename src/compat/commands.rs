@@ -179,5 +179,5 @@ pub fn run_state(command: &StateCommand) -> Exit {
         StateCommand::Reset(args) => state::reset(args),
         StateCommand::Rebuild(args) => state::rebuild::run(args),
     };
-    state::exit_of(command.json(), result)
+    crate::cli::report::exit_or_fail(command.json(), result)
 }

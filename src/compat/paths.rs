@@ -6,7 +6,8 @@
 pub mod admin { pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
     SourceView, View, liveness, readiness, status_report}; }
 pub mod cli {
-    pub use crate::daemon::announce;
+    pub use crate::{daemon::announce, ops::statedir};
+    pub mod check_online { pub use crate::compat::cli::findings; }
     pub use crate::compat::commands::{Arguments, Command};
     pub mod bench { pub use crate::{bench::{capture, hop, postgres, relay, route, saves},
         compat::commands::{BenchCommand, run_bench as run}}; }
@@ -14,7 +15,6 @@ pub mod cli {
     pub mod null_sink { pub use crate::bench::null_sink::{NullSink, NullSinkArgs, Report, SLOTS}; }
     pub mod scratch { pub use crate::bench::scratch::{Scratch, free_port}; }
 }
-pub mod cli_check_online { pub use crate::compat::cli::findings; }
 pub mod cli_loopback { pub use crate::compat::commands::{LoopbackArgs, run_loopback as run}; }
 pub mod cli_route {
     pub use crate::compat::{cli::test_findings, commands::{RouteCommand, run_route as run}};

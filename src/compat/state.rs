@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::cli::statedir::{self, StateDir, StateDirError};
+use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::driver::files::read_state_files;
 use crate::statefile::format::{
     Fault, FormatError, LATEST, VERSION, WITH_CHECKPOINTS, decode_up_to,

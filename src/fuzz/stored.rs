@@ -7,7 +7,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{first_source, routing_source, texts};
-use crate::cli::dead_letters::progress;
 use crate::config::{RoutedPlan, describe};
 use crate::coordination::record::of_entry;
 use crate::coordination::values::MemberInfo;
@@ -15,6 +14,7 @@ use crate::coordination::{Header, Key, Record, Unit};
 use crate::fanout::admission::judge;
 use crate::fanout::dead_letter::Letter;
 use crate::iggy_wire::build::encode_header;
+use crate::ops::dead_letters::progress;
 use crate::statefile::format;
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 use crate::status::member_report::{MemberReport, combine};

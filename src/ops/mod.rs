@@ -1,3 +1,27 @@
-//! The operations that an operator starts from the command line.
+//! The logic of the operator's commands: [`check`], [`plan`], [`verify`], [`cutover`],
+//! [`failback`], [`rebuild`], [`state`] and [`dead_letters`].
+//!
+//! An operation takes a request, decides, acts and returns its result, which the command line
+//! prints. It asks questions through [`operator`], and reaches a running daemon through
+//! [`running_source`]. By itself it writes only progress lines, to standard error.
+//!
+//! Operations run in a process of their own, without shards, so they may block.
 
+pub(crate) mod check;
+pub(crate) mod clusters;
+pub(crate) mod cutover;
+pub(crate) mod dead_letters;
+pub(crate) mod exit;
+pub(crate) mod failback;
+pub(crate) mod finding;
+pub(crate) mod operator;
+pub(crate) mod plan;
+pub(crate) mod readiness;
 pub(crate) mod rebuild;
+pub(crate) mod route_mapping;
+pub(crate) mod running_source;
+pub(crate) mod state;
+pub mod statedir;
+pub(crate) mod text;
+pub(crate) mod topics;
+pub(crate) mod verify;

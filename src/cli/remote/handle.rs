@@ -1,23 +1,39 @@
-//! A running daemon, for commands that also work without one.
+//! Reaches one source of a running daemon, for commands such as `cutover` that also work without a
+//! daemon.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use serde_json::Value;
 
 use super::Error;
 use super::client::Client;
 use super::target::TargetArgs;
 use crate::cli::Exit;
+use crate::ops::exit::Failure;
+use crate::ops::running_source::RunningSource;
 use crate::status::Status;
 use crate::status::reason::STATE_LOCKED;
-
-/// The exit code, and a text that ends with the fix.
-type Failure = (Exit, String);
 
 /// How long a source may take to start, and the pause between two looks.
 const START_LIMIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+// The flags that tell how to reach the daemon. A doc comment would become help text.
+#[derive(Clone, Debug, Default, Args)]
+pub(in crate::cli) struct DaemonFlags {
+    /// The daemon's admin interface, if the configuration does not tell: HOST:PORT, a URL or
+    /// unix:/path
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<String>,
+    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+}
 
 /// One source of a daemon.
 pub(in crate::cli) struct SourceHandle {
@@ -28,22 +44,23 @@ pub(in crate::cli) struct SourceHandle {
 
 impl SourceHandle {
     /// The flags take precedence over the configuration.
-    pub fn new(
+    pub fn connect(
         key: &str,
         config: &Path,
-        admin: Option<String>,
-        token_file: Option<String>,
-        ca_file: Option<PathBuf>,
-    ) -> Result<SourceHandle, Failure> {
+        flags: &DaemonFlags,
+    ) -> Result<Box<dyn RunningSource>, Failure> {
+        let DaemonFlags { admin, token_file, ca_file } = flags.clone();
         let config = admin.is_none().then(|| config.to_owned());
         let target = TargetArgs { config, admin, token_file, ca_file };
         let client = Client::new(&target).map_err(failure)?;
-        Ok(SourceHandle { client, key: key.to_owned(), opened_at: Instant::now() })
+        Ok(Box::new(SourceHandle { client, key: key.to_owned(), opened_at: Instant::now() }))
     }
+}
 
+impl RunningSource for SourceHandle {
     /// The source's object in `/status`. An idle mirror also polls at once, unless it has done so
     /// since the handle was made, so that a cutover does not wait for `idle_interval`.
-    pub fn status(&self) -> Result<Value, Failure> {
+    fn status(&self) -> Result<Value, Failure> {
         let status = self.client.renewing_status(self.opened_at.elapsed(), None);
         let (report, body) = status.map_err(failure)?;
         report.source(&self.key).map_err(failure)?;
@@ -55,7 +72,7 @@ impl SourceHandle {
 
     /// Whether the daemon has the source, and it is neither paused nor stopped. A start is
     /// awaited, because a source that a repair has left stopped passes through one.
-    pub fn is_running(&self) -> Result<bool, Failure> {
+    fn is_running(&self) -> Result<bool, Failure> {
         let started = Instant::now();
         loop {
             let (report, _) = self.client.status(None).map_err(failure)?;
@@ -74,8 +91,7 @@ impl SourceHandle {
         }
     }
 
-    /// Repeats a command that outlasts its request, until it has ended or `limit` has passed.
-    pub fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure> {
+    fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
             let is_last = started.elapsed() > limit;
@@ -86,8 +102,7 @@ impl SourceHandle {
         }
     }
 
-    /// Sends a command without a body.
-    pub fn command(&self, command: &str) -> Result<(), Failure> {
+    fn command(&self, command: &str) -> Result<(), Failure> {
         self.client.command(&self.key, command, "").map(drop).map_err(failure)
     }
 }

@@ -28,13 +28,12 @@ mod wait;
 
 use clap::Subcommand;
 
-pub(super) use self::handle::SourceHandle;
+pub(super) use self::handle::{DaemonFlags, SourceHandle};
 pub(super) use self::status::printable_json;
 pub use self::target::parse_admin_address;
-use super::confirm::Declined;
-use super::exit::Exit;
-use super::report;
+use super::{Exit, report};
 use crate::config::ConfigErrors;
+use crate::ops::operator::Declined;
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::indented_table;
-use crate::cli::report::utc;
+use crate::ops::text::utc;
 use crate::statefile::inspect::CaptureReport;
 use crate::statefile::routed::{Checkpoint, DeliveryCounters};
 use crate::statefile::{OpaqueState, SourceState, StateFiles};

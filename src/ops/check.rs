@@ -1,0 +1,301 @@
+//! `tidegate check`: reports the problems that can be found before a start, each with advice.
+//!
+//! The offline part reads the configuration with its secrets. It reads the state directory without
+//! the lock, so it can run beside a daemon. [`online`] adds the checks of clusters and
+//! databases.
+
+mod group;
+mod listeners;
+pub(crate) mod online;
+mod snapshot_order;
+
+use super::exit::Exit;
+use super::finding::{Class, Finding};
+use super::route_mapping;
+use super::state::saved::{Location, SavedState};
+use super::statedir::{self, StateDirError};
+use crate::batch::FeedId;
+use crate::config::{
+    Abi, Assertion, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
+};
+use crate::control;
+use crate::control::saved::{refuse_routed_entries, routed_start};
+use crate::control::sizing::Sizing;
+use crate::fanout::explain::explain_sample;
+use crate::statefile::StateFiles;
+use crate::statefile::inspect::FoundFile;
+use crate::status::advice::{Advisor, Names};
+use crate::status::reason;
+use crate::workers::plugin::inspect;
+
+/// The result of a check.
+pub(crate) struct Checked {
+    /// The gravest come first.
+    pub findings: Vec<Finding>,
+    /// The shards and buffers that a start would use. `None` if a finding says why it cannot.
+    pub sizing: Option<Sizing>,
+}
+
+/// Checks the configuration and the saved state, and unless `is_offline` also the servers.
+pub(crate) fn check(mut plan: Config, is_offline: bool) -> Checked {
+    let mut findings = if is_offline { Vec::new() } else { route_mapping::fetch_all(&mut plan) };
+    let dir = &plan.daemon.state_dir;
+    let files = match statedir::read(dir) {
+        Err(StateDirError::Missing(_)) if plan.is_translated() => Ok(StateFiles::default()),
+        files => files,
+    };
+    let holder = statedir::holder(dir);
+    let mut saved = SavedState::default();
+    let files = files.map(|files| {
+        if is_offline && plan.coordination.is_some() {
+            return files;
+        }
+        saved = SavedState::with_local(&plan, files);
+        std::mem::take(&mut saved.files)
+    });
+    findings.extend(offline(&plan, &files, holder));
+    findings.extend(unavailable_findings(&saved));
+    let sizing = Sizing::plan(&plan, files.as_deref().unwrap_or_default());
+    if let Err(error) = &sizing {
+        // The error already includes advice.
+        let note = Finding::note("daemon", error.to_string());
+        findings.push(Finding { class: Class::Config, ..note });
+    }
+    findings.extend(plan.routed.iter().flat_map(|it| plugin_findings(it, is_offline)));
+    findings.extend(group::findings(&plan, is_offline));
+    if !is_offline {
+        let (files, known) = (files.unwrap_or_default(), with_known_state(&plan, &saved));
+        findings.extend(online::check(&known, &files, holder.is_some() || saved.has_members));
+    }
+    let advisor = Advisor::new(&plan).running(holder.is_some() || saved.has_members);
+    for finding in &mut findings {
+        finding.advice = advisor.fill(&finding.advice, &names_of(finding));
+    }
+    findings.sort_by_key(|finding| finding.class);
+    Checked { findings, sizing: sizing.ok() }
+}
+
+/// The source of a finding whose subject starts with `sources.<key>`.
+fn names_of(finding: &Finding) -> Names {
+    let rest = finding.subject.strip_prefix("sources.");
+    Names::default().with_some("source", rest.and_then(|it| it.split([':', '.', ' ']).next()))
+}
+
+/// Checks the plan, this machine and the state directory.
+fn offline(
+    plan: &Config,
+    files: &Result<StateFiles, StateDirError>,
+    holder: Option<u32>,
+) -> Vec<Finding> {
+    let mut findings = plan_notes(plan);
+    let refusals = plan.refused.iter().flat_map(|source| &source.errors);
+    findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
+    findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
+    findings.extend(plan.routed.iter().flat_map(connection_warnings));
+    findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
+    findings.extend(check_assertions(plan));
+    findings.extend(listeners::findings(plan, holder.is_some()));
+    let dir = &plan.daemon.state_dir;
+    if let Some(pid) = holder {
+        let seen = format!("in use by process {pid}: a daemon runs on {}", dir.display());
+        findings.push(Finding::note("daemon.state_dir", seen));
+    }
+    match files {
+        Ok(files) => {
+            // A start creates the directory of a translated configuration.
+            let existing = dir.ancestors().find(|it| it.exists()).unwrap_or(dir);
+            if let Err(error) = statedir::probe_writable(existing) {
+                findings.push(state_finding(&error));
+            }
+            findings.extend(files.iter().filter_map(|file| file_finding(plan, file)));
+            findings.extend(plan.routed.iter().filter_map(|it| checkpoint_finding(it, files)));
+            findings.extend(import_findings(plan, files));
+            findings.extend(plan.mirrors.iter().filter_map(|mirror| {
+                let why = refuse_routed_entries(&files.of(&mirror.key)).err()?;
+                let note = Finding::note(format!("sources.{}", mirror.key), why);
+                Some(Finding { class: Class::State, ..note })
+            }));
+        }
+        Err(error) => findings.push(state_finding(error)),
+    }
+    findings
+}
+
+fn plan_notes(plan: &Config) -> Vec<Finding> {
+    let mut notes = Vec::new();
+    for source in &plan.mirrors {
+        if source.partitions == Partitions::Balanced {
+            notes.push(Finding::note(
+                format!("sources.{}.partitions", source.key),
+                "\"balanced\" delivers at least once and unordered; \"preserve\" delivers exactly \
+                 once and in order",
+            ));
+        }
+    }
+    for (key, cluster) in &plan.clusters {
+        let is_mirrored =
+            plan.mirrors.iter().any(|s| s.from.key == cluster.key || s.to.key == cluster.key);
+        let is_read = plan.routed.iter().filter_map(|it| it.mirror()).any(|it| it.from.key == *key);
+        if !is_mirrored
+            && !is_read
+            && !plan.routed.iter().any(|it| it.delivery.to.key == cluster.key)
+        {
+            notes.push(Finding::note(format!("clusters.{key}"), "used by no source"));
+        }
+    }
+    notes
+}
+
+/// Reports a setting that is valid but probably unintended.
+fn warning(plan: &Config, warning: &ConfigError) -> Finding {
+    let line = warning.at.map_or_else(String::new, |at| format!(" on line {}", at.line));
+    let file = if plan.is_translated() { format!(" in {}", warning.file) } else { String::new() };
+    let subject = format!("{}{line}{file}", warning.key);
+    Finding {
+        class: Class::Warning,
+        expected: warning.expected.clone(),
+        advice: warning.advice.clone(),
+        ..Finding::note(subject.trim_start(), warning.seen.clone())
+    }
+}
+
+/// Warnings about a connection string or its password file.
+fn connection_warnings(source: &RoutedPlan) -> impl Iterator<Item = Finding> {
+    source.postgres().into_iter().flat_map(|postgres| &postgres.warnings).map(|warning| Finding {
+        class: Class::Warning,
+        ..Finding::note(format!("sources.{}.connection", source.delivery.key), warning.clone())
+    })
+}
+
+/// Leaves out the sources of which only a cache could be compared with the clusters.
+fn with_known_state(plan: &Config, saved: &SavedState) -> Config {
+    let mut known = plan.clone();
+    known.mirrors.retain(|it| saved.require(&it.key).is_ok());
+    known.routed.retain(|it| saved.require(&it.delivery.key).is_ok());
+    known
+}
+
+fn unavailable_findings(saved: &SavedState) -> impl Iterator<Item = Finding> {
+    saved.elsewhere.iter().filter_map(|(source, location)| {
+        let Location::Unavailable((exit, why)) = location else { return None };
+        let class = if *exit == Exit::Peer { Class::Peer } else { Class::State };
+        let seen = format!("not checked, because {why}");
+        Some(Finding { class, ..Finding::note(format!("sources.{source}"), seen) })
+    })
+}
+
+// These errors already end with advice.
+fn state_finding(error: &StateDirError) -> Finding {
+    Finding { class: Class::State, ..Finding::note("daemon.state_dir", error.to_string()) }
+}
+
+/// A checkpoint that its source refuses, or a slot that it no longer reads. An unusable file is
+/// reported by [`file_finding`].
+fn checkpoint_finding(plan: &RoutedPlan, files: &StateFiles) -> Option<Finding> {
+    let saved = routed_start(plan, files).ok()?;
+    let unused_slot = saved.unused_slot(plan);
+    let (class, seen) = match saved.open(FeedId(0), plan, false) {
+        Err(why) => (Class::State, why),
+        Ok((_, Some(why))) => {
+            (Class::Note, format!("{why}; a start discards it (on_corrupt_state = \"reset\")"))
+        }
+        Ok((_, None)) => (Class::Warning, unused_slot?),
+    };
+    Some(Finding { class, ..Finding::note(format!("sources.{}", plan.delivery.key), seen) })
+}
+
+/// What a start would import, or why it would refuse to.
+fn import_findings(plan: &Config, files: &StateFiles) -> impl Iterator<Item = Finding> {
+    control::import::pending(plan, files).into_iter().map(|(source, import)| {
+        let (class, seen) = match import {
+            Ok(import) if import.is_passed_over => (Class::Warning, import.text),
+            Ok(import) => (Class::Note, import.text),
+            Err(why) => (Class::State, why),
+        };
+        Finding { class, ..Finding::note(format!("sources.{source}.import_state"), seen) }
+    })
+}
+
+fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
+    let policy = plan.sources().find(|(key, _)| **key == file.source).map(|(_, policy)| policy);
+    let seen = match (&file.state, policy) {
+        (Err(error), Some(OnCorruptState::Fail)) => {
+            let mut note = Finding::note(file.file.clone(), error.to_string());
+            if plan.mirrors.iter().any(|mirror| mirror.key == file.source) && !error.is_newer() {
+                note.advice = Names::of(&file.source).fill(reason::STATE_UNREADABLE.advice);
+            }
+            return Some(Finding { class: Class::State, ..note });
+        }
+        (Err(error), Some(OnCorruptState::Reset)) => {
+            format!("{error}; a start sets it aside (on_corrupt_state = \"reset\")")
+        }
+        // A bad file of a source that is not configured blocks nothing.
+        (Err(error), None) => error.to_string(),
+        (Ok(_), None) => {
+            format!("no source {:?} in the configuration; kept as it is", file.source)
+        }
+        (Ok(_), Some(_)) => return None,
+    };
+    Some(Finding::note(file.file.clone(), seen))
+}
+
+/// What a source's library shows without being loaded. Offline, an absent one is only a warning,
+/// because the file may be meant for another host.
+fn plugin_findings(source: &RoutedPlan, is_offline: bool) -> Vec<Finding> {
+    let SourcePlan::Plugin(plan) = &source.source else { return Vec::new() };
+    let note = |key: &str, seen: String| {
+        Finding::note(format!("sources.{}.{key}", source.delivery.key), seen)
+    };
+    let unusable = inspect(plan).err().map(|error| Finding {
+        class: if is_offline && !plan.path.exists() { Class::Warning } else { Class::Config },
+        advice: "name a library that is built for this ABI, or change abi".into(),
+        ..note("path", error.to_string())
+    });
+    let seen = "Iggy's plug-ins declare no mode: one that deletes upstream data during its poll \
+                can lose it in a crash, a stop or a restart";
+    let undeclared = (plan.abi == Abi::Iggy).then(|| Finding {
+        class: Class::Warning,
+        advice: "make sure that the plug-in deletes or marks data only after the ack".into(),
+        ..note("abi", seen.into())
+    });
+    unusable.into_iter().chain(undeclared).collect()
+}
+
+/// Runs the configuration's routing tests for `tidegate check`.
+pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for source in plan.routed.iter().filter(|source| !source.delivery.tests.is_empty()) {
+        if source.delivery.route().is_some_and(|route| route.url.is_some()) {
+            let subject = format!("sources.{}.tests", source.delivery.key);
+            findings.push(Finding::note(subject, "not run, because mapping_url was not fetched"));
+            continue;
+        }
+        findings.extend(source.delivery.tests.iter().filter_map(|test| {
+            let subject = format!("{} on line {}", test.path, test.line);
+            Some(Finding {
+                class: Class::Other,
+                expected: "what the test expects of the message".to_owned(),
+                advice: "correct the routing or the test".to_owned(),
+                ..Finding::note(subject, assertion_failure(source, test)?)
+            })
+        }));
+    }
+    findings
+}
+
+/// Why a test fails, if it does.
+fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
+    let messages = match explain_sample(&source.delivery, source.rows().as_ref(), &test.sample) {
+        Ok(explained) => explained,
+        Err(error) => return Some(error),
+    };
+    let differs = messages.iter().find_map(|(it, _)| Some((it.differs(&test.expect)?, it)));
+    let (difference, explanation) = differs.or_else(|| {
+        let payloads: Vec<&str> = messages.iter().filter_map(|it| it.1.as_deref()).collect();
+        let payload = (!payloads.is_empty()).then(|| payloads.join("\n"));
+        let expected = test.expect_payload.as_ref().filter(|it| Some(*it) != payload.as_ref())?;
+        let seen = payload.as_deref().unwrap_or("none");
+        Some((format!("payload {seen}, expected {expected}"), &messages[0].0))
+    })?;
+    Some(format!("{difference}; {}", explanation.why.join("; ")))
+}

@@ -1,0 +1,83 @@
+//! The part of `tidegate check` about `[coordination]`: its files, etcd, and the running members.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::config::{Config, CoordinationPlan};
+use crate::coordination::store::{LeaseId, Revision, Txn, Write};
+use crate::coordination::{Key, Unit, View};
+use crate::ops::finding::{Class, Finding};
+use crate::workers::etcd::{EtcdClient, check_tls_files};
+
+pub(super) fn findings(config: &Config, offline: bool) -> Vec<Finding> {
+    let Some(plan) = &config.coordination else { return Vec::new() };
+    if let Err(seen) = check_tls_files(plan) {
+        return vec![Finding {
+            class: Class::Config,
+            subject: "coordination.tls".to_owned(),
+            seen,
+            expected: "certificates and an unencrypted key, in PEM files".to_owned(),
+            advice: "correct the paths, and let this user read the files".to_owned(),
+        }];
+    }
+    if offline {
+        return Vec::new();
+    }
+    match survey(plan) {
+        Ok(view) => disagreements(config, &view),
+        Err(finding) => vec![finding],
+    }
+}
+
+/// Reads the keys of the group, and finds out whether they may be written.
+fn survey(plan: &Arc<CoordinationPlan>) -> Result<View, Finding> {
+    let prefix = plan.prefix();
+    let refused = |seen: String, right: &str| Finding {
+        class: Class::Peer,
+        expected: format!("an etcd in which this daemon may {right} the keys below {prefix}"),
+        ..Finding::note("coordination", seen)
+    };
+    let client = EtcdClient::connect(plan).map_err(|why| refused(why, "read"))?;
+    let view = client.read().map_err(|why| refused(why, "read"))?;
+    client.commit(trial()).map_err(|why| refused(why, "write"))?;
+    Ok(view)
+}
+
+/// A write of each kind of key, under a condition that never holds. etcd checks the permissions and
+/// its space quota first.
+fn trial() -> Txn {
+    let unit = Unit::of_source(&"check".into());
+    let keys = [
+        Key::Member(LeaseId(0)),
+        Key::Source(unit.source.clone()),
+        Key::Lock(unit.source.clone()),
+        Key::State(unit.clone()),
+        Key::Owner(unit),
+    ];
+    Txn {
+        conditions: vec![(Key::Member(LeaseId(0)), Revision::MAX)],
+        writes: keys.map(|key| Write::Put(key, Bytes::new(), None)).into(),
+    }
+}
+
+/// These are warnings, because every rolling change begins with one.
+fn disagreements(config: &Config, view: &View) -> Vec<Finding> {
+    let disagreement = |source: &str| {
+        let (member, offer) = view.oldest_offer(source).filter(|_| config.is_shared(source))?;
+        let seen = format!(
+            "member {:?} ({}) has another configuration of this source or its clusters, so a \
+             daemon with this file would not run it",
+            member.profile.name, member.profile.home
+        );
+        (offer.digest != config.source_digest(source)).then(|| Finding {
+            class: Class::Warning,
+            expected: "the same configuration on every member".to_owned(),
+            advice: "compare `tidegate config show` on both; a change applies once every member \
+                     has it"
+                .to_owned(),
+            ..Finding::note(format!("sources.{source}"), seen)
+        })
+    };
+    config.sources().filter_map(|(source, _)| disagreement(source)).collect()
+}

@@ -1,0 +1,213 @@
+//! Works out what a start would do with each topic of a mirror, for `tidegate plan`. It only reads.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::inventory::{Look, SavedPositions, Survey};
+use super::selection::Selected;
+use super::{expanded, saved_of, validate};
+use crate::admin_client::{AdminClient, AdminError, try_side_by_side};
+use crate::batch::TopicName;
+use crate::config::{
+    Config, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, Partitions,
+    TopicPlan,
+};
+use crate::control::provision::options::{Difference, differences};
+use crate::control::provision::preview::{Preview, Start};
+use crate::iggy_wire::TopicInfo;
+use crate::ops::clusters::Clusters;
+use crate::ops::exit::Exit;
+use crate::ops::finding::Finding;
+use crate::statefile::control::ControlState;
+use crate::statefile::{FeedState, StateFiles};
+
+/// What happens to a destination topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Action {
+    /// `check` has a finding that stops or delays the copy.
+    Blocked,
+    Create,
+    Grow,
+    Keep,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct OptionOutlook {
+    pub key: &'static str,
+    pub upstream: String,
+    pub destination: String,
+    /// The mirror gives the destination upstream's value.
+    pub changed: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct TopicOutlook {
+    pub name: TopicPlan,
+    pub action: Action,
+    pub problem: Option<String>,
+    /// The partitions that are created or added.
+    pub new_partitions: u32,
+    pub options: Vec<OptionOutlook>,
+    pub messages: u64,
+    /// An estimate from the topic's mean message size.
+    pub bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Outlook {
+    pub selected: Selected,
+    pub topics: Vec<TopicOutlook>,
+}
+
+/// Asks the clusters about one mirror. `running`: a daemon holds the state `files`.
+pub(crate) async fn ask(
+    config: &Config,
+    clusters: &Clusters,
+    listed: &MirrorPlan,
+    files: &StateFiles,
+    running: bool,
+) -> Result<Outlook, (Exit, String)> {
+    let local = |error: std::io::Error| (Exit::Findings, format!("cannot connect: {error}"));
+    let peer = |why: String| (Exit::Peer, format!("source {}: {why}", listed.key));
+    let Some(saved) = saved_of(&listed.key, listed, files) else {
+        let why = "a state file is unreadable; `tidegate check` says what to do";
+        return Err((Exit::State, format!("source {}: {why}", listed.key)));
+    };
+    let selected = Selected::ask(config, listed, clusters).await;
+    selected.failure.as_ref().map_or(Ok(()), |error| Err(peer(error.to_string())))?;
+    let alone = Config { routed: Vec::new(), ..expanded(config, std::slice::from_ref(&selected)) };
+    let positions = SavedPositions { mirrors: vec![Some(saved.clone())], ..Default::default() };
+    let survey = Survey::take(&alone, positions).await.map_err(local)?;
+    if let Some(finding) = validate::clusters(&survey).iter().find(|it| it.class.is_wrong()) {
+        return Err(peer(format!("{}: {}", finding.subject, finding.seen)));
+    }
+    let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
+    let control = files.control(&plan.key).without_superseded(&saved);
+    let mut preview = Preview::new(plan, &options, &saved, &control);
+    let by_topic = validate::by_topic(&saved);
+    let facts = Facts { plan, survey: &survey, control: &control, running };
+    let mut topics = Vec::new();
+    for name in &plan.topics {
+        let entries = by_topic.get(&(&name.upstream, &name.downstream));
+        let entries = entries.map_or(&[][..], Vec::as_slice);
+        let is_discovered = !listed.topics.contains(name);
+        let syncs = options.sync_topic_options.unwrap_or(is_discovered);
+        let topic = facts.outlook(name, entries, syncs);
+        let info = facts.found(&plan.from.key, &name.upstream);
+        let info = info.filter(|_| topic.action != Action::Blocked);
+        let starts = match info.filter(|_| !facts.starts_over(name, entries)) {
+            Some(info) => preview.starts(name, is_discovered, entries, info),
+            None => BTreeMap::new(),
+        };
+        topics.push((topic, info, starts));
+    }
+    let topics = try_side_by_side(topics, async |(mut topic, info, starts)| {
+        if let Some(info) = info {
+            topic.messages = uncopied(&clusters.up, &topic.name.upstream, info, &starts).await?;
+            topic.bytes = size(info, topic.messages);
+        }
+        Ok(topic)
+    });
+    let topics = topics.await.map_err(|error| peer(error.to_string()))?;
+    Ok(Outlook { selected, topics })
+}
+
+struct Facts<'a> {
+    plan: &'a MirrorPlan,
+    survey: &'a Survey,
+    control: &'a ControlState,
+    running: bool,
+}
+
+impl<'a> Facts<'a> {
+    fn found(&self, cluster: &str, name: &TopicName) -> Option<&'a TopicInfo> {
+        match self.survey.reached(cluster)?.topics.get(name)? {
+            Look::Found(info) => Some(info),
+            _ => None,
+        }
+    }
+
+    fn sides(&self, name: &TopicPlan) -> (Option<&'a TopicInfo>, Option<&'a TopicInfo>) {
+        let (from, to) = (&self.plan.from.key, &self.plan.to.key);
+        (self.found(from, &name.upstream), self.found(to, &name.downstream))
+    }
+
+    /// Whether a policy copies everything again, because a topic is not the saved one.
+    fn starts_over(&self, name: &TopicPlan, entries: &[&FeedState]) -> bool {
+        let ((Some(up), down), Some(entry)) = (self.sides(name), entries.first()) else {
+            return false;
+        };
+        let is_replaced = entry.upstream_created_at != up.created_at;
+        let is_lost = down.is_none_or(|it| {
+            let is_purged = it.is_unwritten() && entries.iter().any(|it| it.counters.messages > 1);
+            it.created_at != entry.downstream_created_at || is_purged
+        });
+        let restarts = self.plan.on_history_changed == OnHistoryChanged::Restart;
+        let refills = self.plan.on_destination_lost == OnDestinationLost::Refill;
+        let is_allowed = (restarts || !is_replaced) && (refills || !is_lost);
+        (is_replaced || is_lost) && is_allowed && !entry.is_reversed(up.created_at)
+    }
+
+    /// Everything but the amounts.
+    fn outlook(&self, name: &TopicPlan, entries: &[&'a FeedState], syncs: bool) -> TopicOutlook {
+        let mut findings: Vec<Finding> = Vec::new();
+        let seen = (self.survey, self.control, self.running);
+        validate::topic(self.plan, name, Some(entries.to_vec()), seen, &mut findings);
+        let problem = findings.into_iter().find(|it| it.class.is_wrong());
+        let problem = problem.filter(|_| !self.starts_over(name, entries)).map(|it| {
+            let topic = it.subject.split_once(": ").map_or("", |(_, topic)| topic);
+            format!("{topic} {}", it.seen)
+        });
+        let (up, down) = self.sides(name);
+        let creates_upstream = self.plan.on_missing_upstream == OnMissingUpstream::Create;
+        let wanted = up.map_or(u32::from(creates_upstream), |it| it.partitions_count);
+        let (action, new_partitions) = match down.map(|it| it.partitions_count) {
+            _ if problem.is_some() => (Action::Blocked, 0),
+            None => (Action::Create, wanted),
+            Some(have) if have < wanted && self.plan.partitions == Partitions::Preserve => {
+                (Action::Grow, wanted - have)
+            }
+            Some(_) => (Action::Keep, 0),
+        };
+        let found = up.zip(down).map(|(up, down)| differences(up, down)).unwrap_or_default();
+        let option = |it: &Difference| OptionOutlook {
+            key: it.key,
+            upstream: it.readable(&it.upstream),
+            destination: it.readable(&it.destination),
+            changed: syncs && it.may_follow(self.plan) && problem.is_none(),
+        };
+        let options = found.iter().map(option).collect();
+        let name = name.clone();
+        TopicOutlook { name, action, problem, new_partitions, options, messages: 0, bytes: 0 }
+    }
+}
+
+/// The stored messages from each partition's start on. One without a start counts in full.
+async fn uncopied(
+    up: &AdminClient,
+    name: &TopicName,
+    info: &TopicInfo,
+    starts: &BTreeMap<u32, Start>,
+) -> Result<u64, AdminError> {
+    let counts = try_side_by_side(&info.partitions, async |row| {
+        let start = match starts.get(&row.id) {
+            None => 0,
+            Some(Start::Offset(offset)) => *offset,
+            Some(Start::Time(time)) => {
+                let first = up.partition_at_any_node(name, row.id).first_since(*time).await;
+                let named = |AdminError { cluster, cause }| {
+                    AdminError::unavailable(&cluster, format!("reading {name}: {cause}"))
+                };
+                first.map_err(named)?.unwrap_or(row.end())
+            }
+        };
+        Ok(row.end().saturating_sub(start).min(row.messages_count))
+    });
+    Ok(counts.await?.into_iter().fold(0, u64::saturating_add))
+}
+
+fn size(info: &TopicInfo, messages: u64) -> u64 {
+    let bytes = u128::from(info.size) * u128::from(messages);
+    u64::try_from(bytes / u128::from(info.messages_count.max(1))).unwrap_or(u64::MAX)
+}

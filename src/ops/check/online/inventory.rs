@@ -1,0 +1,357 @@
+//! Queries clusters and databases. The survey is read-only: it creates and grows no topic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::access::Access;
+use super::database::{self, Database};
+use super::validate::by_topic;
+use crate::admin_client::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
+    try_side_by_side,
+};
+use crate::batch::{Fingerprint, SourceKey, TopicName};
+use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
+use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
+use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
+use crate::ingest::postgres_cdc::membership::Membership;
+use crate::ingest::postgres_cdc::setup::RowMoves;
+use crate::shard::cluster::nodes::address_of;
+use crate::shard::driver::resolve::{Resolver, ResolverThread};
+use crate::shard::event::{CallError, ConnFailure, Failure};
+use crate::statefile::guarded::GuardedTable;
+use crate::statefile::{CaptureState, FeedState};
+
+/// The largest reply with a message that is compared with its saved fingerprint.
+const MESSAGE_REPLY_LIMIT: u64 = 1 << 20;
+
+/// Positions by source, in the order of the plan.
+#[derive(Debug, Default)]
+pub(super) struct SavedPositions {
+    /// Mirror positions; `None` for a mirror that would not start.
+    pub mirrors: Vec<Option<Vec<FeedState>>>,
+    /// Capture positions.
+    pub captures: Vec<(Option<CaptureState>, Membership)>,
+    /// The tables with a list of columns, for each capture.
+    pub guarded: Vec<Vec<GuardedTable>>,
+    /// The captures that continue a slot of Iggy's connector.
+    pub imported_slots: Vec<SourceKey>,
+}
+
+/// The replies of all clusters and databases.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// Every cluster of the sources, by its key.
+    clusters: BTreeMap<Arc<str>, Answers>,
+    /// The database of every source that reads one, by the source's key.
+    databases: BTreeMap<SourceKey, Database>,
+}
+
+/// The replies of one cluster.
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    /// Each address with its connection error, if any, in the order in which a daemon tries them.
+    /// The advertised addresses with which TLS fails follow.
+    pub addresses: Vec<(String, Option<ConnFailure>)>,
+    /// Names and addresses of its nodes.
+    pub nodes: BTreeSet<(String, String, u16)>,
+    /// Creation times of its streams.
+    pub streams: BTreeMap<String, u64>,
+    /// The topic options that the cluster supports; `None` if it does not report them.
+    pub options: Option<BTreeSet<String>>,
+    /// The topics a source reads or writes there.
+    pub topics: BTreeMap<TopicName, Look>,
+    /// The logs of the partitions that have a saved position.
+    pub logs: BTreeMap<LogAt, Log>,
+    /// What the user may do; `None` when the cluster does not say.
+    pub access: Option<Access>,
+    pub round_trip: Duration,
+    /// Set if the connection ended before the last request.
+    pub broken_off: Option<String>,
+}
+
+/// The result of a topic lookup.
+#[derive(Debug)]
+pub(super) enum Look {
+    /// The topic exists.
+    Found(TopicInfo),
+    /// The topic does not exist.
+    Missing,
+    /// The cluster refused the lookup.
+    Refused(ServerError),
+}
+
+/// A partition, and the offset of the message that was copied last, if that is known.
+pub(super) type LogAt = (TopicName, u32, Option<u64>);
+
+/// The observed log of a partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Log {
+    /// The next offset that the partition will assign.
+    pub end: u64,
+    /// The message at the offset that was asked for, if it is still there.
+    pub message: Option<Fingerprint>,
+    /// That message is gone, and the log has older and later ones.
+    pub is_in_hole: bool,
+}
+
+/// The requests for one cluster.
+#[derive(Debug, Default)]
+struct Questions {
+    topics: BTreeSet<TopicName>,
+    logs: BTreeSet<LogAt>,
+}
+
+impl Survey {
+    /// Queries all clusters and databases concurrently. Must run inside a runtime.
+    pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Survey> {
+        let resolver = Resolver::new(ResolverThread::for_clusters(&plan.access)?)?;
+        let mut asked = Vec::new();
+        for (key, questions) in questions(plan, &saved.mirrors) {
+            let Some(cluster) = plan.clusters.get(&key) else { continue };
+            let has_tls = plan.access.get(&key).is_some_and(|access| access.tls.is_some());
+            let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);
+            asked.push((key, monoio::spawn(asking)));
+        }
+        let (mut databases, imported_slots) = (Vec::new(), saved.imported_slots);
+        for ((capture, saved), guarded) in plan.captures().zip(saved.captures).zip(saved.guarded) {
+            let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
+            let moves = source.map(|source| RowMoves::of(&source.delivery));
+            let columns = source.map(|source| source.delivery.columns.clone()).unwrap_or_default();
+            let rules = (moves, columns, guarded);
+            let is_imported = imported_slots.contains(&capture.key);
+            let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
+            let of_iggy = (is_imported, is_iggy);
+            let failover = source.and_then(|it| it.capture_options()).is_some_and(|it| it.failover);
+            let asking =
+                database::ask(capture.clone(), rules, saved, of_iggy, failover, resolver.clone());
+            databases.push((capture.key.clone(), monoio::spawn(asking)));
+        }
+        for source in &plan.routed {
+            let Some(poll) = source.poll() else { continue };
+            let asking = database::ask_polled(poll.clone(), resolver.clone());
+            databases.push((source.delivery.key.clone(), monoio::spawn(asking)));
+        }
+        let mut survey = Survey::default();
+        for (key, answers) in asked {
+            survey.clusters.insert(key, answers.await);
+        }
+        for (key, database) in databases {
+            let mut database = database.await;
+            if let Some(source) = plan.routed.iter().find(|source| source.delivery.key == key) {
+                super::snapshots::ask(source, &mut database, resolver.clone()).await;
+            }
+            survey.databases.insert(key, database);
+        }
+        Ok(survey)
+    }
+
+    /// All clusters that were asked.
+    pub(super) fn clusters(&self) -> impl Iterator<Item = (&Arc<str>, &Answers)> {
+        self.clusters.iter()
+    }
+
+    /// One cluster, if it could be reached.
+    pub(super) fn reached(&self, key: &str) -> Option<&Answers> {
+        self.clusters.get(key).filter(|answers| answers.is_reached())
+    }
+
+    /// The result for a capture's database.
+    pub(super) fn database(&self, capture: &str) -> Option<&Database> {
+        self.databases.get(capture)
+    }
+}
+
+impl Answers {
+    pub(super) fn is_reached(&self) -> bool {
+        self.addresses.iter().any(|(_, error)| error.is_none())
+    }
+}
+
+/// The partition and offset to query for this entry.
+pub(super) fn log_at(feed: &FeedState) -> LogAt {
+    (feed.upstream.clone(), feed.partition, feed.last.map(|last| last.offset))
+}
+
+fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
+    let mut all: BTreeMap<Arc<str>, Questions> = BTreeMap::new();
+    for (source, saved) in plan.mirrors.iter().zip(saved) {
+        let by_topic = by_topic(saved.as_deref().unwrap_or_default());
+        // Patterns may select no topic yet.
+        all.entry(source.from.key.clone()).or_default();
+        let down = all.entry(source.to.key.clone()).or_default();
+        if let BadRecordPolicy::DeadLetter(topic) = &plan.mirror_options(&source.key).on_bad_record
+        {
+            down.topics.insert(topic.clone());
+        }
+        for topic in &source.topics {
+            let up = all.entry(source.from.key.clone()).or_default();
+            up.topics.insert(topic.upstream.clone());
+            let exact = source.partitions == Partitions::Preserve;
+            let entries = by_topic.get(&(&topic.upstream, &topic.downstream)).filter(|_| exact);
+            up.logs.extend(entries.into_iter().flatten().copied().map(log_at));
+            let down = all.entry(source.to.key.clone()).or_default();
+            down.topics.insert(topic.downstream.clone());
+        }
+    }
+    for source in &plan.routed {
+        if let Some(mirror) = source.mirror() {
+            let up = all.entry(mirror.from.key.clone()).or_default();
+            up.topics.extend(mirror.topics.iter().map(|topic| topic.upstream.clone()));
+        }
+        let down = all.entry(source.delivery.to.key.clone()).or_default();
+        down.topics.extend(source.delivery.literals());
+    }
+    all
+}
+
+async fn ask_cluster(
+    cluster: Arc<ClusterPlan>,
+    has_tls: bool,
+    resolver: Rc<Resolver>,
+    questions: Questions,
+) -> Answers {
+    let mut answers = Answers::default();
+    let dials = side_by_side(&cluster.addresses, async |address| {
+        let one = ClusterPlan { addresses: vec![address.clone()], ..ClusterPlan::clone(&cluster) };
+        let client = AdminClient::new(&Arc::new(one), &resolver);
+        let answer = client.attempt(&Call::Plain(Request::Ping)).await;
+        (client, answer)
+    });
+    let mut usable = None;
+    for (address, (client, answer)) in cluster.addresses.iter().zip(dials.await) {
+        let error = match answer {
+            Err(CallError::Unreachable(error)) => Some(error),
+            Err(CallError::Failed(failure)) => {
+                let why = format!("logged in, but a ping failed: {}", words(&failure));
+                Some(ConnFailure::Dial { address: address.clone(), why })
+            }
+            Ok(_) => None,
+        };
+        if error.is_none() && usable.is_none() {
+            usable = Some(client);
+        } else {
+            client.close().await;
+        }
+        answers.addresses.push((address.clone(), error));
+    }
+    if let Some(client) = usable {
+        answers.round_trip = client.link().round_trip().unwrap_or_default();
+        if let Err(error) = answers.fill(&client, questions).await {
+            answers.broken_off = Some(error.failure().map_or(error.cause.to_string(), words));
+        } else if has_tls {
+            answers.addresses.extend(untrusted_nodes(&client, &cluster).await);
+        }
+        client.close().await;
+    }
+    answers
+}
+
+/// The advertised nodes with which TLS fails. A daemon dials them too, often by an IP address that
+/// the certificate lacks.
+async fn untrusted_nodes(
+    client: &AdminClient,
+    cluster: &ClusterPlan,
+) -> Vec<(String, Option<ConnFailure>)> {
+    let roster = match client.ask(Request::ClusterMetadata).await {
+        Ok(Reply::Cluster(roster)) if roster.len() > 1 => roster,
+        _ => return Vec::new(),
+    };
+    let advertised = roster.iter().filter_map(|node| address_of(node, &client.link().place()?));
+    let mut advertised: BTreeSet<Arc<str>> = advertised.collect();
+    advertised.retain(|address| !cluster.addresses.iter().any(|known| **known == **address));
+    let untrusted = side_by_side(advertised, async |address| {
+        match client.node_link(&address).call(&Call::Plain(Request::Ping)).await {
+            Err(CallError::Unreachable(error)) if error.is_tls() => {
+                Some((address.to_string(), Some(error)))
+            }
+            _ => None,
+        }
+    });
+    untrusted.await.into_iter().flatten().collect()
+}
+
+impl Answers {
+    async fn fill(&mut self, client: &AdminClient, questions: Questions) -> Result<(), AdminError> {
+        let general = [Request::ClusterMetadata, Request::Streams, Request::DescribeTopicOptions];
+        let replies =
+            try_side_by_side(general, async |request| or_refusal(client.ask(request).await));
+        for reply in replies.await?.into_iter().flatten() {
+            match reply {
+                Reply::Cluster(nodes) => {
+                    self.nodes = nodes.into_iter().map(|n| (n.name, n.ip, n.tcp_port)).collect();
+                }
+                Reply::Streams(streams) => {
+                    self.streams = streams.into_iter().map(|s| (s.name, s.created_at)).collect();
+                }
+                Reply::Options(options) => {
+                    self.options = Some(options.into_iter().map(|option| option.key).collect());
+                }
+                _ => {}
+            }
+        }
+        let topics = try_side_by_side(questions.topics, async |name| {
+            let look = match or_refusal(client.topic(&name).await)? {
+                Ok(Some(info)) => Look::Found(info),
+                Ok(None) => Look::Missing,
+                Err(error) => Look::Refused(error),
+            };
+            Ok((name, look))
+        });
+        self.topics.extend(topics.await?);
+        // This needs the open connection, which the poll of a large message ends.
+        self.access = Access::ask(client, &self.topics).await?;
+        let logs = try_side_by_side(questions.logs, async |at| {
+            let (name, partition, offset) = &at;
+            let Some(Look::Found(info)) = self.topics.get(name) else { return Ok(None) };
+            let partition = client.partition_at_any_node(name, *partition).with_sizes_of(info);
+            Ok(look_at(&partition, *offset).await?.map(|log| (at, log)))
+        });
+        self.logs = logs.await?.into_iter().flatten().collect();
+        Ok(())
+    }
+}
+
+/// Reads the message and the log end with one poll; `None` if the message is too large to read.
+async fn look_at(
+    partition: &PartitionClient<'_>,
+    offset: Option<u64>,
+) -> Result<Option<Log>, AdminError> {
+    let from = offset.map_or(PollFrom::Last, PollFrom::Offset);
+    let polled = match partition.poll_once(from, 1, MESSAGE_REPLY_LIMIT).await {
+        Err(error) if error.refusal().is_some() || error.is_too_large() => return Ok(None),
+        polled => polled?,
+    };
+    let records = record::scan(&polled.records, Verify::FramingOnly).unwrap_or_default();
+    let end = match records.last() {
+        Some(last) => end_of_reply(&polled, last),
+        None => end_of_log_read(&polled, offset.map_or(0, |offset| offset + 1)),
+    };
+    let mut messages = records.iter().flat_map(Record::messages);
+    let message = messages.find(|message| Some(message.offset) == offset);
+    let message = message.map(|message| fingerprint(&message));
+    let is_skipped = message.is_none() && !records.is_empty();
+    let is_in_hole = is_skipped && begins_below(partition, offset).await;
+    Ok(Some(Log { end, message, is_in_hole }))
+}
+
+/// Whether the log is known to have a message below the offset.
+async fn begins_below(partition: &PartitionClient<'_>, offset: Option<u64>) -> bool {
+    let first = partition.poll_once(PollFrom::First, 1, MESSAGE_REPLY_LIMIT).await;
+    let records = first.and_then(|polled| partition.records(&polled)).unwrap_or_default();
+    records.first().is_some_and(|record| Some(record.first_offset()) < offset)
+}
+
+fn words(failure: &Failure) -> String {
+    match failure {
+        Failure::Refused(code) => ServerError { code: *code }.to_string(),
+        Failure::TimedOut => "no answer within request_timeout".to_owned(),
+        Failure::Lost => "the connection was lost".to_owned(),
+        Failure::TooLarge { size } => format!("a reply of {size} bytes is too large"),
+        Failure::Malformed(why) => format!("a reply that does not decode: {why}"),
+    }
+}

@@ -1,0 +1,227 @@
+//! Turns the answers of a routed source's database and destination cluster into findings. No I/O.
+
+use std::collections::BTreeSet;
+
+use super::database::Database;
+use super::inventory::{Answers, Look, Survey};
+use super::validate::refused;
+use crate::batch::TopicName;
+use crate::config::{DeliveryPlan, RequireDurable, RoutedPlan};
+use crate::fanout::ensure::{durability_problem, topic_options_with};
+use crate::iggy_wire::TopicInfo;
+use crate::ingest::postgres::finding::{Finding as Found, Level};
+use crate::ops::check::snapshot_order;
+use crate::ops::finding::{Class, Finding};
+use crate::shard::event::{PgConnError, TlsFault};
+
+/// All findings about one source. `running`: a daemon moves its position during the check.
+pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> Vec<Finding> {
+    let plan = &*source.delivery;
+    let mut findings = match source.postgres().zip(survey.database(&plan.key)) {
+        None => Vec::new(),
+        Some((postgres, Database::Judged(found))) => {
+            let daemon = running.then_some(postgres.login().application_name);
+            found.iter().filter_map(|found| judged(plan, found, daemon)).collect()
+        }
+        Some((_, Database::Unusable(cause))) => vec![unusable(plan, cause)],
+        Some((postgres, Database::BrokenOff(why))) => vec![Finding {
+            class: Class::Peer,
+            subject: format!("sources.{}.connection", plan.key),
+            seen: format!("{} accepted the login, then failed: {why}", postgres.redacted()),
+            expected: "a reply to every query".to_owned(),
+            advice: "check again; if the error persists, see the server's log and load".to_owned(),
+        }],
+    };
+    if let Some(answers) = survey.reached(&plan.to.key) {
+        let table = if source.postgres().is_some() { ".routing" } else { "" };
+        findings.extend(Destinations { plan, answers, table }.findings());
+        findings.extend(plan.literals().into_iter().filter_map(|topic| {
+            let Look::Found(info) = answers.topics.get(&topic)? else { return None };
+            snapshot_order::existing_topic(source, &topic.to_string(), info.partitions_count)
+        }));
+    }
+    findings
+}
+
+/// `daemon` is the application name of the daemon, if one runs.
+fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Finding> {
+    // The position of a running capture is read from its file, not from here.
+    if daemon.is_some() && found.code == "slot_without_position" {
+        return None;
+    }
+    let subject = format!("sources.{}: {}", plan.key, found.code);
+    let is_own = |name| [' ', '('].iter().any(|it| found.found.ends_with(&format!("{it}{name})")));
+    if found.code == "slot_active" && daemon.is_some_and(is_own) {
+        return Some(Finding::note(subject, format!("{}, the running daemon", found.found)));
+    }
+    let class = match found.level {
+        Level::Info => Class::Note,
+        Level::Warning => Class::Warning,
+        Level::Wait | Level::Refusal => Class::Other,
+    };
+    Some(Finding {
+        class,
+        subject,
+        seen: found.found.clone(),
+        expected: found.wanted.clone(),
+        advice: bare_statement(&found.fix),
+    })
+}
+
+/// A fix that ends with its only step, a statement, has no backticks: scripts pass it to psql.
+fn bare_statement(fix: &str) -> String {
+    match fix.split('`').collect::<Vec<_>>()[..] {
+        [prose, sql, ""] if sql.contains(" PUBLICATION ") => format!("{prose}{sql}"),
+        _ => fix.to_owned(),
+    }
+}
+
+fn unusable(plan: &DeliveryPlan, cause: &PgConnError) -> Finding {
+    let (expected, advice) = match cause {
+        PgConnError::Resolve { .. } => (
+            "a name that this machine can resolve",
+            "correct the host in connection, or the machine's name service",
+        ),
+        PgConnError::Login { error, .. } => ("a login that is accepted", error.advice()),
+        PgConnError::Tls { fault, .. } => ("a TLS session as sslmode asks for it", tls(*fault)),
+        PgConnError::Unsuitable { .. } => (
+            "a server of the kind that target_session_attrs asks for",
+            "name the primary in connection, or change target_session_attrs",
+        ),
+        PgConnError::Protocol(_) => (
+            "a server that speaks the Postgres protocol",
+            "check host and port, and whether a proxy in between speaks this protocol",
+        ),
+        _ => (
+            "a server that accepts a connection and a login within connect_timeout",
+            "start the database or correct host and port in connection; check firewalls in \
+             between and the server's listen_addresses",
+        ),
+    };
+    Finding {
+        class: Class::Peer,
+        subject: format!("sources.{}.connection", plan.key),
+        seen: cause.to_string(),
+        expected: expected.to_owned(),
+        advice: advice.to_owned(),
+    }
+}
+
+fn tls(fault: TlsFault) -> &'static str {
+    match fault {
+        TlsFault::NotOffered => "turn on TLS at the server (ssl = on), or choose another sslmode",
+        TlsFault::Setup => {
+            "correct sslcert, sslkey and sslrootcert: files in PEM, the key not \
+                            encrypted"
+        }
+        TlsFault::WrongAuthority => "name the authority of the server's certificate in sslrootcert",
+        TlsFault::WrongName => {
+            "connect by the name that the certificate has, or give the server \
+                                a certificate for this one"
+        }
+        TlsFault::WrongTime => "renew the server's certificate; compare the clocks",
+        TlsFault::BadCertificate => "give the server another certificate",
+        TlsFault::RefusedByServer => {
+            "see the server's log; it may require a client certificate (sslcert, sslkey)"
+        }
+        TlsFault::Handshake => "see the server's log; it may have TLS below version 1.2 only",
+    }
+}
+
+/// The destinations that the configuration names in full.
+struct Destinations<'a> {
+    /// The sub-table of the source that holds `topic_defaults`.
+    table: &'static str,
+    plan: &'a DeliveryPlan,
+    answers: &'a Answers,
+}
+
+impl Destinations<'_> {
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        let mut missing = false;
+        for topic in self.plan.literals() {
+            match self.answers.topics.get(&topic) {
+                Some(Look::Found(info)) => findings.extend(self.durability(&topic, info)),
+                Some(Look::Missing) => {
+                    missing = true;
+                    findings.push(self.missing(&topic));
+                }
+                Some(Look::Refused(error)) => {
+                    let cluster = &self.plan.to.key;
+                    findings.push(refused(self.subject(&topic), cluster, &topic, *error, true));
+                }
+                None => {}
+            }
+        }
+        if missing && self.plan.auto_create {
+            findings.extend(self.options());
+        }
+        findings
+    }
+
+    /// Reports a topic whose acks do not mean that the message is on disk.
+    fn durability(&self, topic: &TopicName, info: &TopicInfo) -> Option<Finding> {
+        let (class, advice) = match self.plan.require_durable {
+            RequireDurable::Off => return None,
+            RequireDurable::Warn => (
+                Class::Warning,
+                "recreate it with durability = \"persisted\", or set require_durable = \"off\" if \
+                 that loss is acceptable",
+            ),
+            RequireDurable::Refuse => (
+                Class::Other,
+                "recreate it with durability = \"persisted\"; until then nothing is sent there \
+                 (require_durable = \"refuse\")",
+            ),
+        };
+        Some(Finding {
+            class,
+            subject: self.subject(topic),
+            seen: durability_problem(info)?,
+            expected: "a topic whose acks mean that the message is on disk".to_owned(),
+            advice: advice.to_owned(),
+        })
+    }
+
+    fn missing(&self, topic: &TopicName) -> Finding {
+        let seen = format!("does not exist on cluster {}", self.plan.to.key);
+        if self.plan.auto_create {
+            let count = self.plan.routing.topic_defaults.partitions_count;
+            let seen = format!("{seen}; it will be created, partitions: {count} (auto_create)");
+            return Finding::note(self.subject(topic), seen);
+        }
+        Finding {
+            class: Class::Other,
+            subject: self.subject(topic),
+            seen,
+            expected: "a topic to write to, since auto_create = false".to_owned(),
+            advice: "create it, or set auto_create = true; until then its messages wait".to_owned(),
+        }
+    }
+
+    /// Reports the options of `topic_defaults` that the cluster does not support.
+    fn options(&self) -> Option<Finding> {
+        let none = BTreeSet::new();
+        let known = self.answers.options.as_ref().unwrap_or(&none);
+        let defaults = &self.plan.routing.topic_defaults;
+        let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
+        let seen =
+            format!("cluster {} does not support all of these options: {}", self.plan.to.key, {
+                left_out.join("; ")
+            });
+        (!left_out.is_empty()).then(|| Finding {
+            class: Class::Warning,
+            subject: format!("sources.{}{}.topic_defaults", self.plan.key, self.table),
+            seen,
+            expected: "a cluster that knows these options".to_owned(),
+            advice:
+                "nothing if topics may be created without them; otherwise create the topics by hand"
+                    .to_owned(),
+        })
+    }
+
+    fn subject(&self, topic: &TopicName) -> String {
+        format!("sources.{}: {topic}", self.plan.key)
+    }
+}

@@ -1,0 +1,580 @@
+//! Compares the clusters' replies with the plan and the saved positions, without I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::LISTED_TOPICS;
+use super::inventory::{Answers, Log, Look, Survey, log_at};
+use crate::batch::TopicName;
+use crate::config::{
+    MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
+    OnOffsetExpired, Partitions, TopicPlan,
+};
+use crate::control::provision::options::options_for;
+use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::shard::event::ConnFailure;
+use crate::ops::finding::{Class, Finding};
+use crate::shard::mirror::stop::divergence_reason;
+use crate::statefile::FeedState;
+use crate::statefile::control::{ControlState, StopCause};
+use crate::status::advice::Names;
+use crate::status::bottleneck::LONG_PATH;
+use crate::status::reason;
+use crate::time::UnixMicros;
+
+/// Reports which clusters are reachable and accept the login.
+pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (key, answers) in survey.clusters() {
+        let subject = format!("clusters.{key}");
+        // A daemon tries the addresses in order and stops at one that refuses it.
+        let mut usable = false;
+        for (_, error) in &answers.addresses {
+            match error {
+                None => usable = true,
+                // Unlike an outage, this lasts, and it blocks whatever that node comes to lead.
+                Some(error) if error.is_tls() && answers.is_reached() => {
+                    findings.push(Finding { class: Class::Warning, ..unusable(&subject, error) });
+                }
+                Some(error) if usable || (is_passed_over(error) && answers.is_reached()) => {
+                    let seen = format!("{error}; another address of the cluster answers");
+                    findings.push(Finding::note(subject.clone(), seen));
+                }
+                Some(error) => findings.push(unusable(&subject, error)),
+            }
+        }
+        if let Some(why) = &answers.broken_off {
+            findings.push(Finding {
+                class: Class::Peer,
+                subject,
+                seen: format!("accepted the login, then failed: {why}"),
+                expected: "a reply to every request".to_owned(),
+                advice: "check again; if the error persists, see the server's log and load"
+                    .to_owned(),
+            });
+        }
+    }
+    findings
+}
+
+fn is_passed_over(error: &ConnFailure) -> bool {
+    !matches!(
+        error,
+        ConnFailure::Login { .. }
+            | ConnFailure::UnknownProtocol { .. }
+            | ConnFailure::UntestedServer { .. }
+    )
+}
+
+fn unusable(subject: &str, error: &ConnFailure) -> Finding {
+    let (expected, advice) = match error {
+        ConnFailure::Resolve { .. } => (
+            "a name that this machine can resolve",
+            "correct the address, or the machine's name service",
+        ),
+        ConnFailure::Tls { .. } => (
+            "the same choice of TLS on both sides, and a certificate that is trusted",
+            "change what is named here, on the server or in the cluster's tls table",
+        ),
+        ConnFailure::UnknownProtocol { .. } => (
+            "a server of version 0.9.x or 0.10.x",
+            "run such a server, or a release of Tidegate that speaks the server's protocol",
+        ),
+        ConnFailure::Login { .. } => (
+            "a login that is accepted",
+            "correct username and password, or token, or the user on the server",
+        ),
+        ConnFailure::UntestedServer { .. } => (
+            "version 0.9.x or 0.10.x",
+            "run such a server, or set allow_untested_server = true after reading its release \
+             notes",
+        ),
+        ConnFailure::Protocol(_) | ConnFailure::Evicted(_) => (
+            "an Iggy server that speaks this protocol on its TCP port",
+            "see whether the address is that of Iggy's TCP listener, not HTTP or QUIC",
+        ),
+        _ => (
+            "a server that accepts a connection and a login within connect_timeout",
+            "start the cluster or correct its address; check firewalls in between",
+        ),
+    };
+    Finding {
+        class: Class::Peer,
+        subject: subject.to_owned(),
+        seen: error.to_string(),
+        expected: expected.to_owned(),
+        advice: advice.to_owned(),
+    }
+}
+
+/// Says where the daemon should run, given the round trips to upstream and to the destination.
+fn site_advice(up: Duration, down: Duration) -> Option<String> {
+    (down >= LONG_PATH && down > up).then(|| {
+        format!(
+            "the round trip is {} ms to the destination and {} ms to upstream; a daemon at the \
+             destination's site copies a partition several times faster, because it reads over \
+             many connections and sends over one",
+            down.as_millis(),
+            up.as_millis()
+        )
+    })
+}
+
+/// Checks one source. `saved` holds its positions, or `None` if it would not start.
+pub(super) fn source(
+    source: &MirrorPlan,
+    survey: &Survey,
+    saved: Option<&[FeedState]>,
+    control: &ControlState,
+    running: bool,
+    findings: &mut Vec<Finding>,
+) {
+    let round_trip = |key: &str| survey.reached(key).map(|answers| answers.round_trip);
+    if let Some((up, down)) = round_trip(&source.from.key).zip(round_trip(&source.to.key)) {
+        let note = |seen| Finding::note(format!("sources.{}", source.key), seen);
+        findings.extend(site_advice(up, down).map(note));
+    }
+    let mut by_topic = by_topic(saved.unwrap_or_default());
+    for name in &source.topics {
+        let entries = by_topic.remove(&(&name.upstream, &name.downstream)).unwrap_or_default();
+        topic(source, name, saved.map(|_| entries), (survey, control, running), findings);
+    }
+    for feed in by_topic.into_values().flatten() {
+        if feed.partition == 0 {
+            let subject = format!("sources.{}", source.key);
+            let seen = format!(
+                "a position is saved for {} to {}, which the source no longer copies under these \
+                 names; it is kept, and applies again if include and the prefixes yield these \
+                 names again; `tidegate state reset` forgets it",
+                feed.upstream, feed.downstream
+            );
+            findings.push(Finding::note(subject, seen));
+        }
+    }
+}
+
+/// The entries by upstream and destination topic.
+pub(super) fn by_topic(saved: &[FeedState]) -> BTreeMap<(&TopicName, &TopicName), Vec<&FeedState>> {
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for feed in saved {
+        all.entry((&feed.upstream, &feed.downstream)).or_default().push(feed);
+    }
+    all
+}
+
+/// Checks one topic, whose positions are `entries`.
+pub(super) fn topic(
+    source: &MirrorPlan,
+    topic: &TopicPlan,
+    entries: Option<Vec<&FeedState>>,
+    (survey, control, running): (&Survey, &ControlState, bool),
+    findings: &mut Vec<Finding>,
+) {
+    let (up, down) = (survey.reached(&source.from.key), survey.reached(&source.to.key));
+    let before = findings.len();
+    let mut judge = Judge { source, topic, up, down, entries, running, findings };
+    judge.all();
+    if judge.findings[before..].iter().all(|it| it.class == Class::Note) {
+        judge.saved_stops(control);
+    }
+}
+
+struct Judge<'a> {
+    source: &'a MirrorPlan,
+    topic: &'a TopicPlan,
+    up: Option<&'a Answers>,
+    down: Option<&'a Answers>,
+    /// Saved entries of this topic; `None` when the source would not start.
+    entries: Option<Vec<&'a FeedState>>,
+    running: bool,
+    findings: &'a mut Vec<Finding>,
+}
+
+impl<'a> Judge<'a> {
+    fn all(&mut self) {
+        let up = self.up.and_then(|answers| answers.topics.get(&self.topic.upstream));
+        let down = self.down.and_then(|answers| answers.topics.get(&self.topic.downstream));
+        let upstream = match up {
+            Some(Look::Found(info))
+                if self.saved().iter().any(|it| it.is_reversed(info.created_at)) =>
+            {
+                let seen = "is the topic that the saved positions were copied to".to_owned();
+                let (expected, advice) = ("the topic that was copied", reason::REVERSED.advice);
+                return self.wrong(&self.topic.upstream, seen, expected, advice);
+            }
+            Some(Look::Found(info)) => {
+                self.upstream_identity(info);
+                Some(info)
+            }
+            Some(Look::Missing) => {
+                self.upstream_missing();
+                None
+            }
+            Some(Look::Refused(error)) => {
+                self.refused(&self.source.from.key, &self.topic.upstream, *error, false);
+                None
+            }
+            None => None,
+        };
+        match down {
+            Some(Look::Found(info)) => {
+                self.destination_identity(info);
+                self.destination_content(info);
+                if let Some(upstream) = upstream {
+                    self.partitions(upstream, info);
+                }
+            }
+            Some(Look::Missing) => self.destination_missing(upstream),
+            Some(Look::Refused(error)) => {
+                self.refused(&self.source.to.key, &self.topic.downstream, *error, true);
+            }
+            None => {}
+        }
+    }
+
+    /// The saved stops that the clusters may not show any more, and that no policy ends.
+    fn saved_stops(&mut self, control: &ControlState) {
+        let pair = (self.topic.upstream.clone(), self.topic.downstream.clone());
+        let source = self.source;
+        let stops = control.stops.range((pair.clone(), Some(0))..=(pair, Some(u32::MAX)));
+        for ((_, partition), stop) in stops {
+            let reason = match stop.cause {
+                Some(StopCause::Diverged) => divergence_reason(&stop.detail),
+                Some(StopCause::DestinationLost)
+                    if source.on_destination_lost == OnDestinationLost::Fail =>
+                {
+                    reason::DESTINATION_LOST
+                }
+                Some(StopCause::HistoryLost)
+                    if source.on_history_changed == OnHistoryChanged::Fail =>
+                {
+                    reason::HISTORY_LOST
+                }
+                None if stop.reason == reason::BAD_RECORD.code => reason::BAD_RECORD,
+                None if stop.reason == reason::OFFSET_EXPIRED.code
+                    && source.on_offset_expired == OnOffsetExpired::Fail =>
+                {
+                    reason::OFFSET_EXPIRED
+                }
+                _ => continue,
+            };
+            let partition = partition.unwrap_or_default();
+            let seen =
+                format!("partition {partition} stopped with {}: {}", stop.reason, stop.detail);
+            let names = Names::default().with("position", stop.position);
+            let advice =
+                names.with("position+1", stop.position.saturating_add(1)).fill(reason.advice);
+            self.wrong(&self.topic.upstream, seen, "no saved stop", &about(partition, &advice));
+        }
+    }
+
+    fn upstream_missing(&mut self) {
+        let source = self.source;
+        let seen = format!("does not exist on cluster {}", source.from.key);
+        if !self.saved().is_empty() {
+            return self.wrong(
+                &self.topic.upstream,
+                seen,
+                "the topic whose messages were copied",
+                "restore it; until then its feeds wait, and a new topic of that name counts as \
+                 another history (on_history_changed)",
+            );
+        }
+        let (expected, advice) = match source.on_missing_upstream {
+            OnMissingUpstream::Create => {
+                return self.note(
+                    &self.topic.upstream,
+                    format!(
+                        "{seen}; it will be created with one partition (on_missing_upstream = \
+                         \"create\")"
+                    ),
+                );
+            }
+            OnMissingUpstream::Wait => (
+                "a topic to read from",
+                "create it, or correct stream and topic in include; until then the source waits \
+                 for it (on_missing_upstream = \"wait\")",
+            ),
+            OnMissingUpstream::Fail => (
+                "a topic to read from",
+                "create it, or correct stream and topic in include; a start would stop with \
+                 missing_upstream (on_missing_upstream = \"fail\")",
+            ),
+        };
+        self.wrong(&self.topic.upstream, seen, expected, advice);
+    }
+
+    fn upstream_identity(&mut self, info: &TopicInfo) {
+        let policy = match self.source.on_history_changed {
+            OnHistoryChanged::Fail => reason::HISTORY_CHANGED.advice,
+            OnHistoryChanged::Restart => {
+                "nothing if that is intended: the new history is copied from its first message, \
+                 after the old one (on_history_changed = \"restart\")"
+            }
+        };
+        let mut known = self.saved().into_iter().map(|feed| feed.upstream_created_at);
+        if let Some(known) = known.find(|known| *known != info.created_at) {
+            let seen = format!(
+                "was created at {}, the saved positions belong to a topic created at {}",
+                UnixMicros(info.created_at),
+                UnixMicros(known)
+            );
+            return self.wrong(&self.topic.upstream, seen, "the topic that was copied", policy);
+        }
+        let mut partitions = self.saved().into_iter().map(|feed| feed.partition);
+        if let Some(partition) = partitions.find(|it| *it >= info.partitions_count) {
+            let seen =
+                format!("has no partition {partition} any more, for which a position is saved");
+            let advice = about(partition, reason::PARTITION_REMOVED.advice);
+            self.wrong(&self.topic.upstream, seen, "every partition that was copied", &advice);
+        }
+        if self.running {
+            // A running daemon moves the positions during the check.
+            return;
+        }
+        let saved = self.saved();
+        let log = |feed: &FeedState| self.up?.logs.get(&log_at(feed)).copied();
+        let logs: Vec<(&FeedState, Log)> =
+            saved.iter().filter_map(|feed| Some((*feed, log(feed)?))).collect();
+        self.upstream_log(&logs);
+    }
+
+    /// Checks that each partition's log still holds the last copied message.
+    fn upstream_log(&mut self, logs: &[(&FeedState, Log)]) {
+        let short = logs.iter().find_map(|(feed, log)| {
+            (log.end < feed.position).then_some((feed.partition, log.end, feed.position))
+        });
+        if let Some((partition, end, position)) = short {
+            let seen = format!(
+                "partition {partition} ends at offset {end}, below the saved position {position}: \
+                 it was purged, or lost messages, or its server is starting"
+            );
+            let advice = about(partition, self.lost_history());
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);
+        }
+        let other = logs.iter().find_map(|(feed, log)| {
+            let last = feed.last?;
+            let differs = log.message.is_some_and(|seen| seen != last.fingerprint);
+            let held = if log.is_in_hole { "no" } else { "another" };
+            (differs || log.is_in_hole).then_some((feed.partition, last.offset, held))
+        });
+        if let Some((partition, offset, held)) = other {
+            let seen = format!(
+                "partition {partition} holds {held} message at offset {offset}, where the last one \
+                 was copied from: it lost messages that were copied, in a crash or a purge"
+            );
+            let advice = about(partition, self.lost_history());
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);
+        }
+    }
+
+    fn lost_history(&self) -> &'static str {
+        match self.source.on_history_changed {
+            OnHistoryChanged::Fail => reason::HISTORY_LOST.advice,
+            OnHistoryChanged::Restart => {
+                "a start copies all that is there now, behind the old copy (on_history_changed = \
+                 \"restart\"), and some of it again; after a crash, first continue where both \
+                 sides agree with `tidegate state rebuild --config <config> --source <source> \
+                 --topic <topic> --partition <partition> --accept-tail auto`"
+            }
+        }
+    }
+
+    fn destination_identity(&mut self, info: &TopicInfo) {
+        let mut known = self.saved().into_iter().map(|feed| feed.downstream_created_at);
+        let Some(known) = known.find(|known| *known != info.created_at) else {
+            let has_copied = |feed: &&FeedState| feed.map().downstream(feed.position) > Some(1);
+            let is_exact = self.source.partitions == Partitions::Preserve;
+            if is_exact && info.is_unwritten() && self.saved().iter().any(has_copied) {
+                let seen = "was purged: it is empty, and messages were copied to it".to_owned();
+                let advice = self.lost_destination();
+                self.wrong(&self.topic.downstream, seen, "the topic that holds the copy", advice);
+            }
+            return;
+        };
+        let seen = format!(
+            "was created at {}, messages were copied to a topic created at {}",
+            UnixMicros(info.created_at),
+            UnixMicros(known)
+        );
+        let advice = self.lost_destination();
+        self.wrong(&self.topic.downstream, seen, "the topic that holds the copy", advice);
+    }
+
+    fn lost_destination(&self) -> &'static str {
+        match self.source.on_destination_lost {
+            OnDestinationLost::Fail => reason::DESTINATION_LOST.advice,
+            OnDestinationLost::Refill => {
+                "nothing if that is intended: everything that upstream still has is copied again \
+                 (on_destination_lost = \"refill\")"
+            }
+        }
+    }
+
+    fn destination_content(&mut self, info: &TopicInfo) {
+        let Some(entries) = &self.entries else { return };
+        if self.source.partitions == Partitions::Balanced {
+            return;
+        }
+        let has_entry = |partition| entries.iter().any(|feed| feed.partition == partition);
+        let filled: Vec<(u32, u64)> = info
+            .partitions
+            .iter()
+            .filter(|row| row.messages_count > 0 || row.current_offset > 0)
+            .filter(|row| !has_entry(row.id))
+            .map(|row| (row.id, row.current_offset + 1))
+            .collect();
+        let Some((partition, end)) = filled.first().copied() else { return };
+        let more = match filled.len() - 1 {
+            0 => String::new(),
+            1 => ", and one more partition is not empty".to_owned(),
+            more => format!(", and {more} more partitions are not empty"),
+        };
+        let seen = format!(
+            "partition {partition} ends at offset {end} and there is no saved position{more}"
+        );
+        match self.source.on_nonempty_destination {
+            OnNonemptyDestination::Append => self.note(
+                &self.topic.downstream,
+                format!(
+                    "{seen}; the copy is appended after that (on_nonempty_destination = \"append\")"
+                ),
+            ),
+            OnNonemptyDestination::Fail => self.wrong(
+                &self.topic.downstream,
+                seen,
+                "an empty destination, or the state file of the copy that filled it",
+                reason::NONEMPTY_DESTINATION.advice,
+            ),
+        }
+    }
+
+    fn partitions(&mut self, upstream: &TopicInfo, downstream: &TopicInfo) {
+        let (wanted, have) = (upstream.partitions_count, downstream.partitions_count);
+        if have >= wanted || self.source.partitions == Partitions::Balanced {
+            return;
+        }
+        let seen = format!("has {have} partitions, upstream has {wanted}");
+        if self.source.auto_create {
+            let seen = format!("{seen}; {} will be added (auto_create)", wanted - have);
+            return self.note(&self.topic.downstream, seen);
+        }
+        self.wrong(
+            &self.topic.downstream,
+            seen,
+            "as many partitions as upstream",
+            "add the missing ones, or set auto_create = true; until then only the first ones are \
+             copied",
+        );
+    }
+
+    fn destination_missing(&mut self, upstream: Option<&TopicInfo>) {
+        let seen = format!("does not exist on cluster {}", self.source.to.key);
+        if !self.saved().is_empty() {
+            let advice = self.lost_destination();
+            let expected = "the topic that holds the copy";
+            return self.wrong(&self.topic.downstream, seen, expected, advice);
+        }
+        if !self.source.auto_create {
+            return self.wrong(
+                &self.topic.downstream,
+                seen,
+                "a topic with as many partitions as upstream, since auto_create = false",
+                "create it, or set auto_create = true; until then the source waits for it",
+            );
+        }
+        let Some(upstream) = upstream else {
+            let seen = format!("{seen}; it will be created once the upstream topic is there");
+            return self.note(&self.topic.downstream, seen);
+        };
+        let count = upstream.partitions_count;
+        let seen = format!("{seen}; it will be created, partitions: {count} (auto_create)");
+        self.note(&self.topic.downstream, seen);
+        let Some(known) = self.down.and_then(|answers| answers.options.as_ref()) else { return };
+        let left_out = options_for(upstream, known).1;
+        if !left_out.is_empty() {
+            // The notes about many topics are joined if their texts are equal.
+            let of = match self.source.topics.len() {
+                0..=LISTED_TOPICS => self.topic.upstream.to_string(),
+                _ => "the upstream topic".to_owned(),
+            };
+            let seen = format!(
+                "cluster {} does not know these options of {of}: {}; the topic is created without \
+                 them",
+                self.source.to.key,
+                left_out.join(", ")
+            );
+            self.note(&self.topic.downstream, seen);
+        }
+    }
+
+    fn refused(&mut self, cluster: &str, topic: &TopicName, error: ServerError, sends: bool) {
+        let finding = refused(self.subject(topic), cluster, topic, error, sends);
+        self.findings.push(finding);
+    }
+
+    fn saved(&self) -> Vec<&'a FeedState> {
+        self.entries.clone().unwrap_or_default()
+    }
+
+    fn subject(&self, topic: &TopicName) -> String {
+        format!("sources.{}: {topic}", self.source.key)
+    }
+
+    fn note(&mut self, topic: &TopicName, seen: String) {
+        let subject = self.subject(topic);
+        self.findings.push(Finding::note(subject, seen));
+    }
+
+    fn wrong(&mut self, topic: &TopicName, seen: String, expected: &str, advice: &str) {
+        self.findings.push(Finding {
+            class: Class::Other,
+            subject: self.subject(topic),
+            seen,
+            expected: expected.to_owned(),
+            advice: Names::of(&self.source.key).with("topic", &self.topic.upstream).fill(advice),
+        });
+    }
+}
+
+/// The advice for one partition.
+fn about(partition: u32, advice: &str) -> String {
+    Names::default().with("partition", partition).fill(advice)
+}
+
+/// Reports that the cluster refused the topic lookup. `sends`: the source writes to it.
+pub(super) fn refused(
+    subject: String,
+    cluster: &str,
+    name: &TopicName,
+    error: ServerError,
+    sends: bool,
+) -> Finding {
+    let advice = if error.is_unauthorized() {
+        let grant = Right::ReadTopic.grant(&name.stream, &name.topic);
+        let also = if sends { ", which a destination needs besides send_messages" } else { "" };
+        format!("grant {grant}{also}")
+    } else {
+        format!("see the log of cluster {cluster}; check again")
+    };
+    Finding {
+        class: Class::Peer,
+        subject,
+        seen: format!("cluster {cluster} refuses to describe it: {error}"),
+        expected: "a user that may read it".to_owned(),
+        advice,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_daemon_is_sent_to_the_destination_only_if_that_is_the_far_side() {
+        let advice = |up, down| site_advice(Duration::from_millis(up), Duration::from_millis(down));
+        assert!(advice(0, 80).unwrap().contains("80 ms to the destination"));
+        assert_eq!([advice(80, 0), advice(0, 1), advice(80, 20)], [None, None, None]);
+    }
+}

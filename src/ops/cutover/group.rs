@@ -1,0 +1,139 @@
+//! Stops a shared source on every member of its group, through etcd alone.
+//!
+//! The source's lock takes the place of a pause. Once no partition has an owner, etcd has the last
+//! positions, and no member can continue until the command ends.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::Failure;
+use super::mirror::Mirror;
+use crate::batch::Direction;
+use crate::control::cut_over::Pauses;
+use crate::control::group::{home, marker, reports};
+use crate::coordination::{Header, Hold, members_of};
+use crate::ops::exit::Exit;
+use crate::ops::state::shared_source::SharedSource;
+use crate::ops::statedir;
+use crate::shard::driver::clock::wall;
+use crate::shard::driver::files::FileFaults;
+use crate::statefile::held_topics::HeldTopics;
+use crate::status::group::GroupStatus;
+use crate::status::member_report::combine;
+
+pub(super) struct GroupMirror<'a> {
+    source: SharedSource<'a>,
+    dir: &'a Path,
+    /// The status from before the lock, at which the members drop their feeds.
+    last_status: Option<Value>,
+}
+
+impl<'a> GroupMirror<'a> {
+    pub fn open(
+        source: SharedSource<'a>,
+        dir: &'a Path,
+        is_dry_run: bool,
+    ) -> Result<GroupMirror<'a>, Failure> {
+        source.require_complete()?;
+        // Only the member that has the cutover marker can undo the cutover.
+        if !is_dry_run {
+            if !marker::exists(dir, &source.key).is_ok_and(|exists| exists) {
+                let seen = format!("source {:?} has not run in state_dir {dir:?}", source.key);
+                return Err((Exit::Usage, format!("{seen}; run the command on a member")));
+            }
+            statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
+        }
+        Ok(GroupMirror { source, dir, last_status: None })
+    }
+
+    fn failed(&self, error: &std::io::Error) -> Failure {
+        let seen = format!("a marker in {}: {error}", self.dir.display());
+        (Exit::State, format!("{seen}; the source stays stopped, so run the same command again"))
+    }
+
+    /// The source as the members report it. Their clocks date the lag.
+    fn reported(&self) -> Option<Value> {
+        let (view, key) = (&self.source.view, &self.source.key);
+        let reports = view.reports.iter();
+        let group = GroupStatus {
+            members: members_of(view, None),
+            // A report from just before a `resume` is as good as a later one.
+            paused: [key.to_string()].into(),
+            reports: reports
+                .map(|(id, it)| (id.to_string(), reports::decode(&it.1).into()))
+                .collect(),
+            ..GroupStatus::default()
+        };
+        let mut status = combine(&group, key, None, wall())?;
+        if status["feeds_omitted_behind"] != 0 {
+            status["totals"]["lag_as_of"] = Value::Null;
+        }
+        Some(status)
+    }
+
+    fn hold(&mut self) -> Result<Hold, Failure> {
+        self.source.refresh()?;
+        Ok(self.source.header().map(|header| header.hold.clone()).unwrap_or_default())
+    }
+}
+
+impl Mirror for GroupMirror<'_> {
+    fn has_daemon(&self) -> bool {
+        self.source.view.oldest_offer(&self.source.key).is_some()
+    }
+
+    fn status(&self) -> Result<Option<Value>, Failure> {
+        Ok(self.last_status.clone().or_else(|| self.reported()))
+    }
+
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+        self.source.refresh()?;
+        Ok(self.source.header().map(|header| header.topics.clone()).unwrap_or_default())
+    }
+
+    /// The members read the list when they start the source again, at the end of the lock.
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+        if self.held_topics()? != *held {
+            self.pause()?;
+            self.source.set_header(|header| Some(Header { topics: held.clone(), ..header }))?;
+            self.source.unlock();
+        }
+        Ok(())
+    }
+
+    fn is_paused(&mut self) -> Result<bool, Failure> {
+        Ok(self.hold()? != Hold::None)
+    }
+
+    /// Without its marker, the source is merely paused.
+    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+        let Hold::CutOver(at) = self.hold()? else { return Ok(false) };
+        let is_marked = Pauses::new(self.dir, &FileFaults::default()).is_cut_over(&self.source.key);
+        Ok(at != home(self.dir) || is_marked.map_err(|error| self.failed(&error))?)
+    }
+
+    fn pause(&mut self) -> Result<(), Failure> {
+        self.source.refresh()?;
+        let dated = self.reported().filter(|status| !status["totals"]["lag_as_of"].is_null());
+        self.last_status = dated.or(self.status()?);
+        self.source.lock("cutover")?;
+        self.source.require_complete()
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        self.source.unlock();
+        Ok(())
+    }
+
+    /// The header comes first, because a marker alone would stop one member only.
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
+        let hold = Hold::CutOver(home(self.dir));
+        self.source.set_header(|header| {
+            Some(Header { hold: hold.clone(), failback: failback.cloned(), ..header })
+        })?;
+        let marked =
+            Pauses::new(self.dir, &FileFaults::default()).set_cut_over(&self.source.key, failback);
+        marked.map_err(|error| self.failed(&error))
+    }
+}

@@ -1,0 +1,135 @@
+//! The end of every upstream partition that a source selects, beside its saved position.
+
+use std::collections::BTreeMap;
+
+use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
+use crate::batch::TopicName;
+use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_wire::PollFrom;
+use crate::ops::clusters::Clusters;
+use crate::ops::topics;
+use crate::ops::verify::{self, Saved};
+use crate::statefile::FeedState;
+
+/// One upstream partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    pub created_at: u64,
+    pub end: u64,
+    /// `None` if no position in this topic is saved.
+    pub position: Option<u64>,
+    /// Upstream has no message at or above the position.
+    pub is_copied: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Survey {
+    /// The listed topics and the matching ones.
+    pub topics: Vec<TopicPlan>,
+    /// One line for each matching topic that is not copied.
+    pub refused: Vec<String>,
+    pub partitions: BTreeMap<(TopicName, u32), Progress>,
+}
+
+impl Survey {
+    /// Asks upstream itself, because the daemon's lag lacks the topics that it has not found yet.
+    pub async fn read(
+        config: &Config,
+        source: &MirrorPlan,
+        clusters: &Clusters,
+        saved: &Saved,
+    ) -> Result<Survey, AdminError> {
+        let found = topics::discover(config, source, clusters).await?;
+        let (topics, up) = (found.plan.topics, &clusters.up);
+        let infos =
+            try_side_by_side(&topics, async |topic| up.topic(&topic.upstream).await).await?;
+        let existing =
+            topics.iter().zip(&infos).filter_map(|(topic, info)| Some((topic, info.as_ref()?)));
+        let all = existing
+            .flat_map(|(topic, info)| (0..info.partitions_count).map(move |id| (topic, info, id)));
+        let partitions = try_side_by_side(all, async |(topic, info, id)| {
+            let log = up.partition(&topic.upstream, id, info).await?;
+            let entry = saved.get(topic).and_then(|entries| entries.get(&id));
+            Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
+        });
+        let partitions = partitions.await?.into_iter().collect();
+        let refused = found.refused.iter().map(verify::refusal_text).collect();
+        Ok(Survey { topics, refused, partitions })
+    }
+
+    /// One line for each partition that is new or longer.
+    pub fn growth_since(&self, before: &Survey) -> Vec<String> {
+        let grown = self.partitions.iter().filter_map(|(key @ (topic, partition), now)| {
+            let change = match before.partitions.get(key) {
+                Some(then) if then.created_at == now.created_at && then.end >= now.end => {
+                    return None;
+                }
+                Some(then) if then.created_at == now.created_at => {
+                    format!("grew from offset {} to {}", then.end, now.end)
+                }
+                _ => "is new".to_owned(),
+            };
+            Some(format!("{topic} partition {partition} {change}"))
+        });
+        grown.collect()
+    }
+
+    /// The partitions whose copy lacks messages that upstream had at the `first` survey.
+    pub fn behind<'a>(
+        &'a self,
+        first: &'a Survey,
+    ) -> impl Iterator<Item = (&'a (TopicName, u32), &'a Progress)> {
+        self.partitions.iter().filter(|(key, now)| {
+            let then = first.partitions.get(*key);
+            !now.is_copied && then.is_some_and(|then| now.position < Some(then.end))
+        })
+    }
+}
+
+async fn read_progress(
+    log: &PartitionClient<'_>,
+    created_at: u64,
+    entry: Option<&FeedState>,
+) -> Result<Progress, AdminError> {
+    let end = log.log_end().await?;
+    let entry = entry.filter(|entry| entry.upstream_created_at == created_at);
+    let position = entry.map(|entry| entry.position);
+    let is_copied = match position {
+        // After a crash, a server may report an end whose messages it has lost.
+        Some(position) if position < end => {
+            log.poll(PollFrom::Offset(position), 1).await?.count == 0
+        }
+        _ => position.is_some(),
+    };
+    Ok(Progress { created_at, end, position, is_copied })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each partition has a creation time, an end and a position.
+    fn survey(partitions: &[(u64, u64, Option<u64>)]) -> Survey {
+        let each = (0..).zip(partitions).map(|(id, &(created_at, end, position))| {
+            let progress = Progress { created_at, end, position, is_copied: position >= Some(end) };
+            ((TopicName::new("s", "t"), id), progress)
+        });
+        Survey { partitions: each.collect(), ..Survey::default() }
+    }
+
+    #[test]
+    fn a_longer_a_recreated_and_an_added_partition_are_growth() {
+        let before = survey(&[(1, 5, None), (1, 5, None), (1, 5, None), (1, 1, None)]);
+        let now = survey(&[(1, 5, None), (1, 6, None), (2, 5, None), (1, 0, None), (1, 0, None)]);
+        let grown = ["1 grew from offset 5 to 6", "2 is new", "4 is new"];
+        assert_eq!(now.growth_since(&before), grown.map(|it| format!("s/t partition {it}")));
+    }
+
+    #[test]
+    fn a_partition_is_behind_until_it_passes_the_first_end_and_even_if_it_is_empty() {
+        let first = survey(&[(1, 5, None), (1, 5, None), (1, 0, None)]);
+        let now = survey(&[(1, 9, Some(5)), (1, 9, Some(4)), (1, 0, None), (1, 3, None)]);
+        let behind = |first| now.behind(first).map(|((_, id), _)| *id).collect::<Vec<_>>();
+        assert_eq!((behind(&first), behind(&now)), (vec![1, 2], vec![0, 1, 2, 3]));
+    }
+}

@@ -1,0 +1,196 @@
+//! Pauses and stops the source: through its daemon, or without one under the directory's lock.
+//!
+//! The command writes the cutover marker itself. A daemon looks for it at every `pause`, `resume`
+//! and `restart`, and whenever it starts the source.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::group::GroupMirror;
+use super::topics::keep_topics;
+use super::{CutoverRequest, Failure};
+use crate::batch::Direction;
+use crate::config::Config;
+use crate::control::cut_over::Pauses;
+use crate::control::held_topics;
+use crate::ops::exit::Exit;
+use crate::ops::running_source::RunningSource;
+use crate::ops::state::shared_source::SharedSource;
+use crate::ops::statedir::{self, StateDir, StateDirError};
+use crate::shard::driver::files::{FileFaults, LockError};
+use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::status::reason::CUTTING_OVER;
+
+/// How long a daemon may take to complete its sends and save, and the pause between two looks.
+const PAUSE_LIMIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whatever runs the source.
+pub(super) trait Mirror {
+    fn has_daemon(&self) -> bool;
+
+    /// The source's object in the status of its daemon, or as the members of its group report it.
+    fn status(&self) -> Result<Option<Value>, Failure>;
+
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure>;
+
+    /// Returns when these topics are not copied, and their acked positions are saved.
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure>;
+
+    fn is_paused(&mut self) -> Result<bool, Failure>;
+
+    fn is_cut_over(&mut self) -> Result<bool, Failure>;
+
+    /// Returns when no partition is copied and every acked position is saved.
+    fn pause(&mut self) -> Result<(), Failure>;
+
+    fn resume(&mut self) -> Result<(), Failure>;
+
+    /// The source must be paused, so that a release that does not know the marker stops too.
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure>;
+}
+
+pub(super) fn open<'a>(
+    config: &'a Config,
+    args: &'a CutoverRequest<'_>,
+) -> Result<Box<dyn Mirror + 'a>, Failure> {
+    if let Some(source) = SharedSource::open(config, &args.source)? {
+        return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
+    }
+    let mirror = LocalMirror::open(config, args)?;
+    if config.coordination.is_some() && mirror.has_daemon() {
+        let why = "the group has not started the source yet; see `tidegate status`, and try again";
+        return Err((Exit::Findings, why.to_owned()));
+    }
+    Ok(Box::new(mirror))
+}
+
+struct LocalMirror<'a> {
+    config: &'a Config,
+    key: &'a str,
+    faults: FileFaults,
+    daemon: Option<Box<dyn RunningSource>>,
+    /// Keeps a daemon from starting meanwhile.
+    _lock: Option<StateDir>,
+}
+
+impl<'a> LocalMirror<'a> {
+    fn open(config: &'a Config, args: &'a CutoverRequest<'_>) -> Result<LocalMirror<'a>, Failure> {
+        let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
+        let state = |error: StateDirError| (Exit::State, error.to_string());
+        let connect = || {
+            let daemon = (args.connect)()?;
+            daemon.status().map(|_| daemon)
+        };
+        let unusable = |(exit, why): Failure| {
+            let held = "a process holds state_dir; if it is a daemon, stop it or make it reachable";
+            (exit, format!("{held}: {why}"))
+        };
+        let (daemon, lock) = match args.dry_run {
+            // The holder is invisible from another PID namespace.
+            true if statedir::holder(dir).is_none() => (connect().ok(), None),
+            true => (Some(connect().map_err(unusable)?), None),
+            false => match StateDir::open(dir) {
+                Ok(lock) => (None, Some(lock)),
+                Err(StateDirError::Lock(LockError::Held { .. })) => {
+                    statedir::probe_writable(dir).map_err(state)?;
+                    (Some(connect().map_err(unusable)?), None)
+                }
+                Err(error) => return Err(state(error)),
+            },
+        };
+        let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
+        Ok(LocalMirror { config, key, faults, daemon, _lock: lock })
+    }
+
+    fn markers(&self) -> Pauses<'_> {
+        Pauses::new(&self.config.daemon.state_dir, &self.faults)
+    }
+
+    fn failed(&self, error: std::io::Error) -> Failure {
+        (Exit::State, format!("a marker in {}: {error}", self.config.daemon.state_dir.display()))
+    }
+}
+
+impl Mirror for LocalMirror<'_> {
+    fn has_daemon(&self) -> bool {
+        self.daemon.is_some()
+    }
+
+    fn status(&self) -> Result<Option<Value>, Failure> {
+        self.daemon.as_ref().map(|daemon| daemon.status()).transpose()
+    }
+
+    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+        held_topics::read(&self.config.daemon.state_dir, self.key).map_err(|why| (Exit::State, why))
+    }
+
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+        let written = held_topics::write(&self.config.daemon.state_dir, self.key, held);
+        written.map_err(|error| self.failed(error))?;
+        // The daemon reads the list at both commands, and this one changes nothing else.
+        let command = if self.is_paused()? { "pause" } else { "resume" };
+        let Some(daemon) = &self.daemon else { return Ok(()) };
+        daemon.command(command)?;
+        await_status(daemon, |mut status| {
+            // Status must no longer show a pause that has ended.
+            let mut others = status.clone();
+            keep_topics(&mut others, |name| held.of(name) != Some(TopicHold::CuttingOver));
+            keep_topics(&mut status, |name| held.of(name).is_some());
+            let mut feeds = others["feeds"].as_array().into_iter().flatten();
+            is_at_rest(&status) && feeds.all(|feed| feed["reason"] != CUTTING_OVER.code)
+        })
+    }
+
+    fn is_paused(&mut self) -> Result<bool, Failure> {
+        self.markers().is_paused(self.key).map_err(|error| self.failed(error))
+    }
+
+    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+        self.markers().is_cut_over(self.key).map_err(|error| self.failed(error))
+    }
+
+    fn pause(&mut self) -> Result<(), Failure> {
+        let Some(daemon) = &self.daemon else {
+            return self.markers().set_paused(self.key, true).map_err(|error| self.failed(error));
+        };
+        daemon.command("pause")?;
+        if !self.markers().is_paused(self.key).map_err(|error| self.failed(error))? {
+            let why = "the daemon that answers uses another state_dir than this configuration";
+            return Err((Exit::Usage, why.to_owned()));
+        }
+        await_status(daemon, |status| is_at_rest(&status))
+    }
+
+    fn resume(&mut self) -> Result<(), Failure> {
+        match &self.daemon {
+            Some(daemon) => daemon.command("resume"),
+            None => self.markers().set_paused(self.key, false).map_err(|error| self.failed(error)),
+        }
+    }
+
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
+        self.markers().set_cut_over(self.key, failback).map_err(|error| self.failed(error))
+    }
+}
+
+fn await_status(daemon: &SourceHandle, holds: impl Fn(Value) -> bool) -> Result<(), Failure> {
+    let started = Instant::now();
+    while !holds(daemon.status()?) {
+        if started.elapsed() > PAUSE_LIMIT {
+            let why = format!("the daemon has not paused and saved within {PAUSE_LIMIT:?}");
+            return Err((Exit::Findings, format!("{why}; see `tidegate status`")));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn is_at_rest(source: &Value) -> bool {
+    source["feeds"].as_array().into_iter().flatten().all(|feed| {
+        let is_stopped = matches!(feed["status"].as_str(), Some("Stopped" | "Error"));
+        // A position at which nothing was acked may never be saved.
+        is_stopped && (feed["durable_position"] == feed["position"] || feed["messages"] == 0)
+    })
+}

@@ -1,0 +1,235 @@
+//! What a cutover has found and done, as text and as JSON.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::Failure;
+use super::inventory::Survey;
+use super::offsets::Offsets;
+use super::stops::Stops;
+use crate::batch::TopicName;
+use crate::ops::exit::Exit;
+use crate::ops::verify::outcome::{Verified, topic_json};
+use crate::status::readiness::{Readiness, kind};
+
+/// The most names in one line.
+const MOST_NAMED: usize = 3;
+
+/// A reason to refuse, which `--force` overrides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Obstacle {
+    UpstreamUnreachable,
+    UpstreamGrows,
+    Behind,
+    TopicsRefused,
+    Tails,
+}
+
+impl Obstacle {
+    fn as_str(self) -> &'static str {
+        match self {
+            Obstacle::UpstreamUnreachable => "upstream_unreachable",
+            Obstacle::UpstreamGrows => "upstream_grows",
+            Obstacle::Behind => "behind",
+            Obstacle::TopicsRefused => "topics_refused",
+            Obstacle::Tails => "tails",
+        }
+    }
+}
+
+/// Upstream offsets from `from` up to `to` that the destination is not known to have.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Missing {
+    pub topic: TopicName,
+    pub partition: u32,
+    /// `None` if the copy has not begun.
+    pub from: Option<u64>,
+    /// `None` if upstream's end is unknown.
+    pub to: Option<u64>,
+}
+
+impl Missing {
+    pub fn of_survey(survey: &Survey) -> Vec<Missing> {
+        let open = survey.partitions.iter().filter(|(_, it)| it.position < Some(it.end));
+        let missing = open.map(|((topic, partition), it)| Missing {
+            topic: topic.clone(),
+            partition: *partition,
+            from: it.position,
+            to: Some(it.end),
+        });
+        missing.collect()
+    }
+
+    /// From the last ends that a daemon has seen. `source` is an object of its status.
+    pub fn of_status(source: &Value) -> Vec<Missing> {
+        let feeds = source["feeds"].as_array().into_iter().flatten();
+        let missing = feeds.filter_map(|feed| {
+            let name = |part: &str| feed["upstream"][part].as_str();
+            Some(Missing {
+                topic: TopicName::new(name("stream")?, name("topic")?),
+                partition: u32::try_from(feed["partition"].as_u64()?).ok()?,
+                from: feed["position"].as_u64(),
+                to: feed["upstream_end"].as_u64(),
+            })
+        });
+        missing.filter(|it| it.to.is_none() || it.from < it.to).collect()
+    }
+
+    pub fn text(&self) -> String {
+        let what = match (self.from, self.to) {
+            (Some(from), Some(to)) => format!("upstream offsets {from} to {}", to - 1),
+            (Some(from), None) => format!("whatever upstream had from offset {from} on"),
+            (None, _) => "everything, because no position in this topic is saved".to_owned(),
+        };
+        format!("{} partition {}: {what}", self.topic, self.partition)
+    }
+
+    fn json(&self) -> Value {
+        let Missing { topic, partition, from, to } = self;
+        let topic = topic_json(topic);
+        json!({"upstream": topic, "partition": partition, "position": from, "upstream_end": to})
+    }
+}
+
+/// The first few of `names`, and how many follow.
+pub(crate) fn few(names: &[String]) -> String {
+    let shown = names[..names.len().min(MOST_NAMED)].join("; ");
+    match names.len().saturating_sub(MOST_NAMED) {
+        0 => shown,
+        more => format!("{shown}; and {more} more"),
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    pub is_dry_run: bool,
+    pub is_forced: bool,
+    /// Those of `--topic`.
+    pub topics: Vec<String>,
+    /// The marker is durable.
+    pub is_cut_over: bool,
+    /// With the exit code of a refusal, and what was seen and what to do.
+    pub obstacles: BTreeMap<Obstacle, (Exit, String)>,
+    pub stops: Stops,
+    pub missing: Vec<Missing>,
+    /// The time up to which `missing` is complete.
+    pub upstream_seen_at: Option<String>,
+    /// What cannot be known, and what the operator should do next.
+    pub warnings: Vec<String>,
+    pub tails: Option<Verified>,
+    pub offsets: Option<Offsets>,
+    /// Its obstacles and warnings follow those above.
+    pub readiness: Readiness,
+    /// The topics whose marks were removed, or would be.
+    pub marked: Option<usize>,
+    /// What ended the command early.
+    pub failure: Option<Failure>,
+}
+
+impl Summary {
+    pub fn is_refused(&self) -> bool {
+        !self.is_forced && self.all_obstacles().next().is_some()
+    }
+
+    /// The kind, the exit code and the detail of each obstacle.
+    fn all_obstacles(&self) -> impl Iterator<Item = (&'static str, Exit, &str)> {
+        let own = self.obstacles.iter().map(|(it, (exit, why))| (it.as_str(), *exit, &**why));
+        own.chain(self.readiness.obstacles.iter().map(|it| {
+            let is_peer = [kind::OFFSETS, kind::CHECK_FAILED].contains(&it.kind);
+            (it.kind, if is_peer { Exit::Peer } else { Exit::Findings }, &*it.detail)
+        }))
+    }
+
+    fn all_warnings(&self) -> Vec<String> {
+        let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
+        let in_use = self.offsets.iter().flat_map(Offsets::warnings);
+        self.warnings.iter().cloned().chain(in_use).chain(shared).collect()
+    }
+
+    pub fn exit(&self) -> Exit {
+        let refusal = self.all_obstacles().next().filter(|_| self.is_refused()).map(|it| it.1);
+        self.failure.as_ref().map(|(exit, _)| *exit).or(refusal).unwrap_or(Exit::Ok)
+    }
+
+    /// The result as a code, and in words.
+    fn result(&self) -> (&'static str, &'static str) {
+        match (self.is_cut_over, self.failure.is_some()) {
+            (true, true) => ("incomplete", "stopped for good; run this command again to finish"),
+            (false, true) => ("failed", "not cut over"),
+            (true, false) => ("cut_over", "cut over; move the clients to the destination"),
+            _ if self.is_refused() => ("refused", "not cut over; --force accepts what is listed"),
+            _ => ("ready", "ready to cut over; nothing was changed"),
+        }
+    }
+
+    /// What the destination may lack although the positions have reached upstream's ends.
+    fn exceptions(&self) -> String {
+        let has = |obstacle| self.obstacles.contains_key(&obstacle);
+        let starts_late = self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
+        let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
+        let all = [
+            (true, "gaps"),
+            (starts_late, "offsets before the start of the saved copy"),
+            (is_shorter && !starts_late, "older messages that the destination does not hold"),
+            (has(Obstacle::TopicsRefused), "the topics that are left out"),
+            (has(Obstacle::Tails), "the findings of the tail comparison"),
+        ];
+        let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
+        named.collect::<Vec<_>>().join(" and ")
+    }
+
+    pub fn text(&self, source: &str) -> String {
+        let mut lines: Vec<String> = Vec::new();
+        let mut add = |label: &str, text: &str| {
+            lines.push(format!("{source}: {label}{}", text.replace('\n', "\\n")));
+        };
+        self.stops.lines().for_each(|it| add("stopped: ", &it));
+        self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
+        if let Some(at) = &self.upstream_seen_at {
+            let rest = if self.missing.is_empty() { "nothing" } else { "nothing else" };
+            let except = self.exceptions();
+            add("", &format!("apart from {except}, {rest} that upstream had at {at} is missing"));
+        }
+        if let Some(tails) = &self.tails {
+            tails.details().iter().chain([&tails.summary()]).for_each(|it| add("tails: ", it));
+        }
+        let verb = if self.is_dry_run { "would be" } else { "were" };
+        if let Some(offsets) = &self.offsets {
+            add("", &format!("the offsets of {} {verb} synced", offsets.text()));
+            let label = if self.is_dry_run { "would rewind: " } else { "rewound: " };
+            offsets.rewound().for_each(|it| add(label, &it));
+        }
+        if let Some(count) = self.marked {
+            add("", &format!("the marks of {count} destination topics {verb} removed"));
+        }
+        self.all_warnings().iter().for_each(|it| add("warning: ", it));
+        let label = if self.is_forced { "forced: " } else { "refused: " };
+        self.all_obstacles().for_each(|(_, _, why)| add(label, why));
+        self.failure.iter().for_each(|(_, why)| add("error: ", why));
+        let only = if self.topics.is_empty() { String::new() } else { few(&self.topics) + ": " };
+        add(&only, self.result().1);
+        lines.join("\n")
+    }
+
+    pub fn json(&self, source: &str) -> Value {
+        let obstacles =
+            self.all_obstacles().map(|(kind, _, why)| json!({"kind": kind, "detail": why}));
+        json!({
+            "source": source,
+            "topics": self.topics,
+            "result": self.result().0,
+            "dry_run": self.is_dry_run,
+            "obstacles": obstacles.collect::<Vec<_>>(),
+            "stopped": self.stops.json(),
+            "missing": self.missing.iter().map(Missing::json).collect::<Vec<_>>(),
+            "upstream_seen_at": self.upstream_seen_at,
+            "warnings": self.all_warnings(),
+            "readiness": self.offsets.as_ref().map(|_| &self.readiness),
+            "tails": self.tails.as_ref().map(Verified::json),
+            "offsets": self.offsets.as_ref().map(Offsets::json),
+            "marked_topics": self.marked,
+            "failure": self.failure.as_ref().map(|(_, why)| why),
+        })
+    }
+}

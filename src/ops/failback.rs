@@ -1,0 +1,251 @@
+//! `tidegate failback`: reverses a mirror that was cut over, so that the old primary follows the
+//! new one.
+//!
+//! ```text
+//! lock ─▶ rebuild, reversed ─▶ old primary quiet ─▶ positions ─▶ direction, no marker ─▶ unlock
+//!         └────────────── the source stays cut over ──────────┘ commit
+//! ```
+//! The cutover has recorded the direction to take, and the commit is one write. So a command that
+//! is repeated, wherever it ended, never reverses the mirror twice.
+#![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
+
+mod summary;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use self::summary::{Obstacle, Progress, Summary, Uncopied};
+use super::clusters::with_clusters;
+use super::exit::{Exit, Stop};
+use super::rebuild::outcome::Outcome;
+use super::rebuild::tail::Tail;
+use super::rebuild::{
+    Decided, RebuildRequest, check_ends, check_files, check_refused, lookup, peer, source_of,
+};
+use super::running_source::ConnectToDaemon;
+use super::state::local_source::LocalSource;
+use super::state::shared_source::SharedSource;
+use super::state::store::{self, Standing, Store};
+use super::{statedir, verify};
+use crate::admin_client::{ClusterAdmin, try_side_by_side};
+use crate::batch::Direction;
+use crate::config::{Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, direction};
+use crate::statefile::StateFiles;
+use crate::statefile::inspect::newest_feeds;
+
+/// How long the member on this machine may take to learn the direction, and between two looks.
+const MEMBER_LIMIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Which mirror to reverse. The fields are the flags of `tidegate failback`.
+pub(crate) struct FailbackRequest<'a> {
+    pub config: PathBuf,
+    pub source: String,
+    pub dry_run: bool,
+    pub force: bool,
+    pub quiet_period: Duration,
+    /// No progress is shown.
+    pub is_quiet: bool,
+    pub connect: ConnectToDaemon<'a>,
+}
+
+/// Reverses the mirror. Any failure but a refused configuration is part of the summary, which
+/// also says how far the command came.
+pub(crate) fn fail_back(args: &FailbackRequest<'_>) -> Result<Summary, ConfigErrors> {
+    let mut summary = Summary::new(&args.source, args.dry_run);
+    match perform(args, &mut summary) {
+        Ok(()) => {}
+        Err(Stop::Config(errors)) => return Err(errors),
+        Err(Stop::Other(exit, why)) => summary.failure = Some((exit, why)),
+    }
+    Ok(summary)
+}
+
+fn perform(args: &FailbackRequest<'_>, summary: &mut Summary) -> Result<(), Stop> {
+    let key = args.source.as_str();
+    // The other sources may already be written for the direction to come.
+    let config = load(args, |dir| {
+        let standing = Standing::read(dir, key, None).map_err(|(_, why)| why)?;
+        Ok(standing.failback.or(standing.direction))
+    })?;
+    verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
+    let (dir, shared) = (&config.daemon.state_dir, SharedSource::open(&config, key)?);
+    let header = shared.as_ref().and_then(SharedSource::header);
+    let standing = Standing::read(dir, key, header)?;
+    if !standing.is_cut_over {
+        let is_partial = !store::held(dir, key, header)?.is_empty();
+        summary.handle_not_cut_over(standing.direction, is_partial);
+        return Ok(());
+    }
+    let current = standing.direction.clone().or_else(|| config.direction(key));
+    let wanted = standing.failback.clone().or(current.map(|it| it.reversed()));
+    let config = &load(args, |_| Ok(wanted.clone()))?;
+    let wanted = config.direction(key).expect("the source is a mirror");
+    summary.direction = Some(wanted.clone());
+
+    let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
+    let all = match &store {
+        Some(store) if Standing::read(dir, key, store.header())? != standing => {
+            let why = "another command has changed the source meanwhile; run this one again";
+            return Err(Stop::Other(Exit::State, why.to_owned()));
+        }
+        Some(Store::Directory(source)) => source.read()?,
+        Some(Store::Etcd(source)) => source.files(),
+        None => verify::read_state(config, key)?.0,
+    };
+    let (source, decided) = compare(args, config, &all, summary)?;
+    if standing.failback.is_none() && decided.is_of_this_direction() {
+        let why = format!(
+            "the saved positions are those of a copy {wanted}, so from and to have been swapped \
+             since the cutover; swap them back, and run this command again"
+        );
+        return Err(Stop::Other(Exit::Usage, why));
+    }
+    std::thread::sleep(args.quiet_period);
+    match check_ends(config, &source, &decided.outcomes) {
+        Err(Stop::Other(Exit::Findings, why)) => summary.obstacles.push((Obstacle::Grows, why)),
+        checked => checked?,
+    }
+    let is_forced = |(it, _): &(Obstacle, _)| args.force && *it != Obstacle::Grows;
+    let Some(mut store) = store.filter(|_| summary.obstacles.iter().all(is_forced)) else {
+        return Ok(());
+    };
+    check_refused(&source, &decided.outcomes, decided.lost(&store).as_deref())?;
+    check_stops(&source, &decided.outcomes)?;
+    store.begin_failback(key, &wanted)?;
+    summary.progress = Progress::Begun;
+    decided.save(config, &source, &mut store)?;
+    store.release_topics(key, |_| true)?;
+    store.finish_failback(key)?;
+    summary.progress = Progress::Done;
+    summary.warnings.extend(await_daemon(dir, key, &wanted));
+    Ok(())
+}
+
+/// The configuration, with the source in the direction that `find` gives from `state_dir`.
+fn load(
+    args: &FailbackRequest<'_>,
+    find: impl Fn(&Path) -> Result<Option<Direction>, String>,
+) -> Result<Config, Stop> {
+    let find = |dir: &Path, key: &str| match key == args.source {
+        true => find(dir),
+        false => direction::saved(dir, key),
+    };
+    Config::load_with(&args.config, true, &find).map_err(Stop::Config)
+}
+
+fn lock<'a>(
+    args: &'a FailbackRequest<'_>,
+    config: &'a Config,
+    shared: Option<SharedSource<'a>>,
+) -> Result<Store<'a>, Stop> {
+    let Some(mut source) = shared else {
+        let local = LocalSource::lock(config, &args.source, args.connect)?;
+        return Ok(Store::Directory(Box::new(local)));
+    };
+    source.require_complete()?;
+    source.lock("failback")?;
+    source.require_complete()?;
+    Ok(Store::Etcd(Box::new(source)))
+}
+
+/// Does what `state rebuild --accept-tail auto` does before it saves. Also returns the source with
+/// every topic listed.
+fn compare(
+    args: &FailbackRequest<'_>,
+    config: &Config,
+    all: &StateFiles,
+    summary: &mut Summary,
+) -> Result<(MirrorPlan, Decided), Stop> {
+    let rebuild = RebuildRequest {
+        config: args.config.clone(),
+        source: args.source.clone(),
+        topic: None,
+        partition: None,
+        accept_tail: vec![Tail::AUTO],
+        is_quiet: args.is_quiet,
+    };
+    let (index, source) = source_of(config, &rebuild)?;
+    check_files(&all.of(&source.key), &rebuild)?;
+    let found = lookup::discover(config, source).map_err(peer)?;
+    // A cutover that was interrupted has left its marks on the copies.
+    let saved = newest_feeds(all.of(&source.key).usable());
+    let own: BTreeSet<_> = saved.iter().map(|it| (&it.downstream, &it.upstream)).collect();
+    let (mut source, copies) = (found.plan, found.copies.into_iter().map(|(topic, _)| topic));
+    source.topics.extend(copies.filter(|it| own.contains(&(&it.upstream, &it.downstream))));
+    let mut decided = Decided::new(config, index, &source, all, &rebuild, &Default::default())?;
+    let mut uncopied = never_copied(config, &source, &decided.outcomes)?;
+    // A refused topic has not been compared.
+    let options = config.mirror_options(&source.key);
+    let refused = found.refused.iter().filter_map(|it| options.selection.matching(&it.upstream));
+    let refused: BTreeSet<_> = refused.map(|it| it.downstream).collect();
+    uncopied.retain(|it| !refused.contains(&it.topic));
+    decided.forget_deleted(&found.deleted);
+    summary.handle_outcomes(&decided.outcomes);
+    summary.handle_refused(&found.refused);
+    summary.uncopied.extend(uncopied);
+    Ok((source, decided))
+}
+
+/// The partitions of the old primary that the old direction selects, and that have no copy.
+fn never_copied(
+    config: &Config,
+    source: &MirrorPlan,
+    outcomes: &[Outcome],
+) -> Result<Vec<Uncopied>, Stop> {
+    let (mut old, key) = (config.clone(), &*source.key);
+    config.direction(key).iter().for_each(|it| old.set_direction(key, &it.reversed()));
+    let forward = verify::exact_mirror(&old, key).map_err(peer)?;
+    let forward = lookup::with_discovered(&old, forward, None).map_err(peer)?;
+    let infos = with_clusters(&old, &forward, async |clusters| {
+        try_side_by_side(&forward.topics, async |topic| clusters.up.topic(&topic.upstream).await)
+            .await
+    });
+    let infos = infos.map_err(|error| peer(error.to_string()))?;
+    let found = forward.topics.iter().zip(infos).flat_map(|(topic, info)| {
+        let name = &topic.upstream;
+        let rows = info.iter().flat_map(|info| &info.partitions);
+        let is_copied = |id| outcomes.iter().any(|it| it.downstream == *name && it.partition == id);
+        let rows = rows.filter(|row| row.messages_count > 0 && !is_copied(Some(row.id)));
+        let uncopied = rows.map(|row| Uncopied {
+            topic: name.clone(),
+            partition: row.id,
+            offsets: row.end().saturating_sub(row.messages_count)..row.end(),
+        });
+        uncopied.collect::<Vec<_>>()
+    });
+    Ok(found.collect())
+}
+
+/// A refused partition stops at its saved entry. Without one under its names it starts as new.
+fn check_stops(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
+    let is_new =
+        |it: &&Outcome| it.begins_anew() || (it.is_refused() && it.upstream != it.downstream);
+    let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
+    let Some(outcome) = outcomes.iter().find(is_new).filter(|_| appends) else { return Ok(()) };
+    let why = format!(
+        "with on_nonempty_destination = \"append\", {} would be copied again instead of staying \
+         stopped; set \"fail\", reload, and run this command again",
+        outcome.name()
+    );
+    Err(Stop::Other(Exit::Usage, why))
+}
+
+/// Waits until the commands that follow on this machine see the direction. Returns a warning.
+fn await_daemon(dir: &Path, key: &str, wanted: &Direction) -> Option<String> {
+    let started = Instant::now();
+    while statedir::holder(dir).is_some() {
+        if direction::saved(dir, key).is_ok_and(|saved| saved.as_ref() == Some(wanted)) {
+            return None;
+        }
+        if started.elapsed() > MEMBER_LIMIT {
+            return Some(
+                "the daemon has not applied the new direction yet; see `tidegate status`"
+                    .to_owned(),
+            );
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Some("no daemon is running on this state_dir; start one to begin the copy".to_owned())
+}

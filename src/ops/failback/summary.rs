@@ -1,0 +1,184 @@
+//! What a failback has found and done, as text and as JSON.
+
+use std::ops::Range;
+
+use serde_json::{Value, json};
+
+use crate::batch::{Direction, TopicName};
+use crate::ops::exit::{Exit, Failure};
+use crate::ops::rebuild::outcome::{self, Outcome};
+use crate::ops::topics::Refusal;
+use crate::ops::verify::outcome::topic_json;
+
+/// A reason to refuse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    NotCutOver,
+    /// `--force` overrides this one and the next.
+    NoAgreement,
+    TopicsRefused,
+    Grows,
+}
+
+impl Obstacle {
+    fn as_str(self) -> &'static str {
+        match self {
+            Obstacle::NotCutOver => "not_cut_over",
+            Obstacle::NoAgreement => "no_agreement",
+            Obstacle::TopicsRefused => "topics_refused",
+            Obstacle::Grows => "old_primary_grows",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Progress {
+    #[default]
+    Unchanged,
+    /// Some positions may have the new direction.
+    Begun,
+    Done,
+}
+
+/// Offsets of the old primary whose messages the new one does not have.
+pub(crate) struct Uncopied {
+    pub topic: TopicName,
+    pub partition: u32,
+    pub offsets: Range<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Summary {
+    source: String,
+    is_dry_run: bool,
+    pub direction: Option<Direction>,
+    pub progress: Progress,
+    /// The outcomes of the rebuild, as text and as JSON.
+    table: String,
+    partitions: Vec<Value>,
+    pub uncopied: Vec<Uncopied>,
+    /// With what was seen and what to do.
+    pub obstacles: Vec<(Obstacle, String)>,
+    pub warnings: Vec<String>,
+    /// What ended the command early.
+    pub failure: Option<Failure>,
+}
+
+impl Summary {
+    pub fn new(source: &str, is_dry_run: bool) -> Summary {
+        Summary { source: source.to_owned(), is_dry_run, ..Summary::default() }
+    }
+
+    /// `saved` is the direction of an earlier failback, which leaves nothing to do unless a
+    /// cutover of single topics has followed it (`is_partial`).
+    pub fn handle_not_cut_over(&mut self, saved: Option<Direction>, is_partial: bool) {
+        if is_partial {
+            let why = "only single topics are cut over, and a failback reverses the whole source; \
+                       run `tidegate cutover` without --topic first";
+            return self.obstacles.push((Obstacle::NotCutOver, why.to_owned()));
+        }
+        let advice = "a failback follows `tidegate cutover`, with --force if upstream is gone";
+        if saved.is_none() {
+            let why = format!("the source is not cut over; {advice}");
+            return self.obstacles.push((Obstacle::NotCutOver, why));
+        }
+        (self.direction, self.progress) = (saved, Progress::Done);
+        self.warnings.push(format!("it has failed back before, and nothing was changed; {advice}"));
+        self.warnings.push("the copy was not checked; `tidegate status` shows any stop".into());
+    }
+
+    pub fn handle_outcomes(&mut self, outcomes: &[Outcome]) {
+        self.table = outcome::text(outcomes);
+        self.partitions = outcomes.iter().map(Outcome::json).collect();
+        self.uncopied.extend(outcomes.iter().filter_map(|it| {
+            let (topic, partition) = (it.downstream.clone(), it.partition?);
+            Some(Uncopied { topic, partition, offsets: it.unshared.clone()? })
+        }));
+        let start = |it: &Outcome| Some(it.replaced.as_ref()?.deltas.first()?.from_upstream);
+        let mut late = outcomes.iter().filter_map(|it| Some((it, start(it).filter(|at| *at > 0)?)));
+        if let Some((first, start)) = late.next() {
+            self.warnings.push(format!(
+                "the saved copy starts late in {} partitions, such as {} at offset {start}; the \
+                 old primary may hold the only copy of the earlier messages",
+                1 + late.count(),
+                first.name(),
+            ));
+        }
+        let mut refused = outcomes.iter().filter(|it| it.is_refused());
+        if let Some(first) = refused.next() {
+            let why = format!(
+                "no position is found in {} of {} partitions, such as {}; --force leaves them \
+                 stopped, until `tidegate state rebuild --accept-tail` names one",
+                1 + refused.count(),
+                outcomes.len(),
+                first.name(),
+            );
+            self.obstacles.push((Obstacle::NoAgreement, why));
+        }
+    }
+
+    pub fn handle_refused(&mut self, topics: &[Refusal]) {
+        let Some(Refusal { upstream, why, .. }) = topics.first() else { return };
+        let why = format!(
+            "{} topics are left out, such as {upstream} ({why}); exclude or fix them",
+            topics.len()
+        );
+        self.obstacles.push((Obstacle::TopicsRefused, why));
+    }
+
+    pub fn exit(&self) -> Exit {
+        let refusal = if self.obstacles.is_empty() { Exit::Ok } else { Exit::Findings };
+        self.failure.as_ref().map_or(refusal, |(exit, _)| *exit)
+    }
+
+    /// The result as a code, and in words.
+    fn result(&self) -> (&'static str, String) {
+        let way = self.direction.as_ref().map(ToString::to_string).unwrap_or_default();
+        match self.progress {
+            Progress::Done => ("failed_back", format!("failed back; the mirror copies {way}")),
+            Progress::Begun => ("incomplete", "still cut over; run this command again".into()),
+            _ if self.failure.is_some() => ("failed", "not failed back".into()),
+            _ if !self.obstacles.is_empty() => ("refused", "not failed back".into()),
+            _ => ("ready", format!("ready to copy {way}; nothing was changed")),
+        }
+    }
+
+    pub fn text(&self) -> String {
+        let mut lines: Vec<String> = self.table.lines().map(str::to_owned).collect();
+        let mut add = |label: &str, text: &str| {
+            lines.push(format!("{}: {label}{}", self.source, text.replace('\n', "\\n")));
+        };
+        let old = self.direction.as_ref().map_or("", |it| &it.to);
+        for Uncopied { topic, partition, offsets: Range { start, end } } in &self.uncopied {
+            let what = format!("{topic} partition {partition}: offsets {start} to {}", end - 1);
+            add("warning: ", &format!("only {old} has {what}"));
+        }
+        self.warnings.iter().for_each(|it| add("warning: ", it));
+        let label = if self.progress == Progress::Done { "forced: " } else { "refused: " };
+        self.obstacles.iter().for_each(|(_, why)| add(label, why));
+        self.failure.iter().for_each(|(_, why)| add("error: ", why));
+        add("", &self.result().1);
+        lines.join("\n")
+    }
+
+    pub fn json(&self) -> Value {
+        let obstacles = self.obstacles.iter();
+        let obstacles = obstacles.map(|(it, why)| json!({"kind": it.as_str(), "detail": why}));
+        let uncopied = self.uncopied.iter().map(|Uncopied { topic, partition, offsets }| {
+            let (topic, first, last) = (topic_json(topic), offsets.start, offsets.end - 1);
+            json!({"topic": topic, "partition": partition, "first": first, "last": last})
+        });
+        json!({
+            "source": self.source,
+            "result": self.result().0,
+            "dry_run": self.is_dry_run,
+            "from": self.direction.as_ref().map(|it| &it.from),
+            "to": self.direction.as_ref().map(|it| &it.to),
+            "partitions": self.partitions,
+            "only_old_primary": uncopied.collect::<Vec<_>>(),
+            "obstacles": obstacles.collect::<Vec<_>>(),
+            "warnings": self.warnings,
+            "failure": self.failure.as_ref().map(|(_, why)| why),
+        })
+    }
+}

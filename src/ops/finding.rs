@@ -1,0 +1,124 @@
+//! A problem or note that `tidegate check` reports: what was seen, what was expected, and what the
+//! operator can do about it.
+
+use std::fmt::Write as _;
+
+use serde_json::{Value, json};
+
+use super::exit::Exit;
+
+/// A problem or note that a command reports to the operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The category, which decides the exit code.
+    pub class: Class,
+    /// File, key, cluster or topic, and where it matters line and column.
+    pub subject: String,
+    /// What was seen.
+    pub seen: String,
+    /// What would have been right; empty for a note.
+    pub expected: String,
+    /// What to do; empty when nothing.
+    pub advice: String,
+}
+
+/// The category of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Class {
+    /// The configuration.
+    Config,
+    /// State directory or files.
+    State,
+    /// A cluster that refuses or cannot be reached.
+    Peer,
+    /// Anything else that is wrong.
+    Other,
+    /// A risk that does not change the exit code.
+    Warning,
+    /// Information that needs no action.
+    Note,
+}
+
+impl Class {
+    /// Whether the finding must be fixed.
+    pub fn is_wrong(self) -> bool {
+        !matches!(self, Class::Warning | Class::Note)
+    }
+
+    /// The name in reports.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Class::Config => "config",
+            Class::State => "state",
+            Class::Peer => "peer",
+            Class::Other => "finding",
+            Class::Warning => "warning",
+            Class::Note => "note",
+        }
+    }
+}
+
+impl Finding {
+    /// A finding that needs no action.
+    pub fn note(subject: impl Into<String>, seen: impl Into<String>) -> Finding {
+        Finding {
+            class: Class::Note,
+            subject: subject.into(),
+            seen: seen.into(),
+            expected: String::new(),
+            advice: String::new(),
+        }
+    }
+
+    /// Renders the finding as text.
+    pub fn text(&self) -> String {
+        let mut text = format!("{}: {}: {}", self.class.as_str(), self.subject, self.seen);
+        for (label, part) in [("expected", &self.expected), ("to do", &self.advice)] {
+            if !part.is_empty() {
+                let label = format!("{label}:");
+                // Writing to a String cannot fail.
+                let _ = write!(text, "\n  {label:9} {part}");
+            }
+        }
+        text
+    }
+
+    /// Renders the finding as JSON.
+    pub fn json(&self) -> Value {
+        json!({
+            "class": self.class.as_str(),
+            "subject": self.subject,
+            "seen": self.seen,
+            "expected": self.expected,
+            "advice": self.advice,
+        })
+    }
+}
+
+/// The exit code for a list of findings. Configuration takes precedence over state, and state over
+/// clusters. Other problems give 1.
+pub fn exit_of(findings: &[Finding]) -> Exit {
+    match findings.iter().map(|finding| finding.class).min() {
+        Some(Class::Config) => Exit::Usage,
+        Some(Class::State) => Exit::State,
+        Some(Class::Peer) => Exit::Peer,
+        Some(Class::Other) => Exit::Findings,
+        Some(Class::Warning | Class::Note) | None => Exit::Ok,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gravest_class_decides_the_exit_code() {
+        let of = |class| Finding { class, ..Finding::note("x", "y") };
+        assert_eq!(exit_of(&[]), Exit::Ok);
+        assert_eq!(exit_of(&[of(Class::Note)]), Exit::Ok);
+        assert_eq!(exit_of(&[of(Class::Note), of(Class::Warning)]), Exit::Ok);
+        assert_eq!(exit_of(&[of(Class::Note), of(Class::Other)]), Exit::Findings);
+        assert_eq!(exit_of(&[of(Class::Other), of(Class::Peer)]), Exit::Peer);
+        assert_eq!(exit_of(&[of(Class::Peer), of(Class::State)]), Exit::State);
+    }
+}

@@ -1,0 +1,52 @@
+//! The readiness report of one mirror, for commands. It syncs what the rules allow, and reports the
+//! rest.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use super::clusters::Clusters;
+use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::control::offsets::{Copies, Report, Rules, SyncScope, sync_once};
+use crate::control::readiness::{Check, Mode, Names};
+use crate::statefile::FeedState;
+use crate::status::readiness::Readiness;
+
+pub(crate) fn names(config: &Config, source: &MirrorPlan) -> Names {
+    Names::new(&source.topics, &config.mirror_options(&source.key).selection)
+}
+
+/// Returns the report, and the pass over the consumer offsets that is a part of it.
+///
+/// `names` are those of the whole mirror, `topics` are those whose clients move, and `entries`
+/// their saved positions. The standalone consumers of the configuration are added to `rules`.
+pub(crate) async fn examine<'a>(
+    config: &Config,
+    Clusters { up, down }: &Clusters,
+    (source, names): (&MirrorPlan, &Names),
+    (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
+    rules: Rules,
+) -> (Readiness, Report) {
+    let options = config.mirror_options(&source.key);
+    let mut copies = Copies::saved(entries);
+    copies.restrict_to(topics);
+    let others = config.mirrors.iter().filter(|it| it.key != source.key);
+    let others: Vec<Names> =
+        others.filter(|it| it.to.key == source.to.key).map(|it| self::names(config, it)).collect();
+    let moving: BTreeSet<_> = topics.iter().map(|it| it.upstream.clone()).collect();
+    let mode = if rules.is_dry { Mode::Dry } else { Mode::Apply(&|| true) };
+    let check = Check {
+        plan: source,
+        options: &options,
+        names,
+        others: &others,
+        moving: Some(&moving),
+        mode,
+    };
+    let rules = rules.with_standalone(&options.standalone_consumers);
+    let copies = &RefCell::new(copies);
+    let scope = SyncScope { upstream: up, destination: down, copies, is_cancelled: &|| false };
+    let (offsets, (rest, _)) = monoio::join!(sync_once(&scope, &rules), check.run(up, down));
+    let mut readiness = offsets.readiness();
+    readiness.extend(rest);
+    (readiness, offsets)
+}

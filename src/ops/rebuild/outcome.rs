@@ -1,0 +1,501 @@
+//! Decides the outcome for one partition from the search result and the saved entry, and renders it
+//! as text or JSON. No I/O.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde_json::{Value, json};
+
+use super::lookup::{Answer, Looked, Searched};
+use crate::batch::{Gap, Repeat, TopicName};
+use crate::config::TopicPlan;
+use crate::ops::rebuild::search::agreement::{Agreement, trimmed_position};
+use crate::ops::rebuild::search::entry::{Accepted, Identity, accepted, found, lost, missing};
+use crate::ops::rebuild::search::matching::Place;
+use crate::ops::rebuild::search::{Refusal, Verdict};
+use crate::ops::text::table;
+use crate::statefile::FeedState;
+
+/// One line of the report.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    pub upstream: TopicName,
+    pub downstream: TopicName,
+    pub partition: Option<u32>,
+    pub kind: Kind,
+    /// The destination's end offset, if known.
+    pub end: Option<u64>,
+    /// Saved position, if there is one.
+    pub saved: Option<u64>,
+    /// The entry to save; `None` changes nothing.
+    pub entry: Option<FeedState>,
+    /// The saved entry of the opposite direction, which ends with this outcome.
+    pub replaced: Option<FeedState>,
+    /// The destination's offsets after the last common message, which upstream never had.
+    pub unshared: Option<Range<u64>>,
+    /// The number of messages compared, and the number requested.
+    compared: Option<(u64, u64)>,
+    gap: Option<Gap>,
+    repeats: Option<Repeat>,
+    /// An explanation for the operator, or nothing.
+    detail: String,
+    /// What to do about it.
+    advice: String,
+    /// Possible values of the next upstream offset to copy.
+    candidates: Vec<u64>,
+    /// The candidate up to which both sides agree. The others are guesses.
+    agreed: Option<u64>,
+}
+
+/// The result for a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The position was found and differs from the saved one.
+    Found,
+    /// The position was found and equals the saved one.
+    Unchanged,
+    /// The operator gave the position.
+    Accepted,
+    /// Nothing was ever copied to the partition.
+    Empty,
+    /// No position was found, and the saved entry is kept.
+    Refused,
+}
+
+impl Kind {
+    fn as_str(self) -> &'static str {
+        match self {
+            Kind::Found => "found",
+            Kind::Unchanged => "unchanged",
+            Kind::Accepted => "accepted",
+            Kind::Empty => "empty",
+            Kind::Refused => "refused",
+        }
+    }
+}
+
+/// `--accept-tail auto`: accepts the offset up to which both sides agree, if there is one.
+pub(crate) fn accept_agreed(looked: &mut Looked) {
+    if let Answer::Searched(searched) = &mut looked.answer {
+        searched.accept_agreed();
+    }
+}
+
+impl Searched {
+    fn accept_agreed(&mut self) {
+        if let Some(Agreement { end, position, common_end }) = self.agreement {
+            self.verdict = Verdict::Accepted { end, position, agreed: Some(position) };
+            self.evidence.common_end = common_end;
+        }
+    }
+}
+
+impl Outcome {
+    /// `saved`: the newest entry of that partition. `now`: microseconds since the Unix epoch.
+    pub(crate) fn of(
+        looked: Looked,
+        topic: &TopicPlan,
+        saved: Option<&FeedState>,
+        now: u64,
+    ) -> Outcome {
+        let mut outcome = Outcome {
+            upstream: topic.upstream.clone(),
+            downstream: topic.downstream.clone(),
+            partition: looked.partition,
+            kind: Kind::Refused,
+            end: None,
+            saved: saved.map(|saved| saved.position),
+            entry: None,
+            replaced: None,
+            unshared: None,
+            compared: None,
+            gap: None,
+            repeats: None,
+            detail: String::new(),
+            advice: String::new(),
+            candidates: Vec::new(),
+            agreed: None,
+        };
+        match looked.answer {
+            Answer::Missing(why, to_do) => {
+                outcome.detail = why;
+                outcome.advice = to_do.to_owned();
+            }
+            Answer::Absent(old) => {
+                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+                outcome.detail = "the destination no longer has it: the next start creates it, \
+                                  and copies all that upstream has"
+                    .to_owned();
+            }
+            Answer::Deleted(old) => {
+                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+                outcome.detail = "upstream no longer has it: its position is forgotten".to_owned();
+            }
+            Answer::Searched(mut searched) => match searched.reversed.take() {
+                Some((old, turned)) => outcome.turn_around(*searched, (old, turned), saved, now),
+                None => outcome.judge(&searched, saved, now),
+            },
+        }
+        outcome
+    }
+
+    /// Judges by the `old` entry of the opposite direction. `saved` is that of the same names.
+    fn turn_around(
+        &mut self,
+        mut searched: Searched,
+        (old, mut turned): (FeedState, FeedState),
+        saved: Option<&FeedState>,
+        now: u64,
+    ) {
+        turned.epoch = turned.epoch.max(saved.map_or(0, |saved| saved.epoch));
+        self.saved = Some(old.position);
+        // There is only one way on with a former upstream that has no message.
+        if let Verdict::Empty | Verdict::Refused(Refusal::Nowhere { tail: 0, .. }) =
+            searched.verdict
+        {
+            searched.accept_agreed();
+        }
+        self.judge(&searched, Some(&turned), now);
+        if self.kind == Kind::Unchanged {
+            self.kind = Kind::Found;
+            self.entry = Some(searched.identity.next_epoch(Some(&turned)));
+        }
+        if let Some(FeedState { gaps, counters, position, .. }) = &mut self.entry {
+            // A refill copies the messages that the old direction has left out, too.
+            let is_refilled = |gap: &mut Gap| gap.first >= *position && turned.gaps.contains(gap);
+            for gap in gaps.extract_if(.., is_refilled) {
+                counters.gaps = counters.gaps.saturating_sub(1);
+                counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
+            }
+        }
+        self.replaced = self.entry.as_ref().map(|_| old);
+    }
+
+    /// A refusal of a destination that has lost acked messages says how to copy them again.
+    fn offer_copy(&mut self, identity: &Identity, saved: Option<&FeedState>) {
+        let end = self.end.filter(|_| self.is_refused() && self.agreed.is_none());
+        if let Some(Range { start, .. }) = end.and_then(|end| lost(identity, saved, end, None)) {
+            self.advice += &format!(
+                "; or, as acked messages are gone, copy all again with --accept-tail {start}"
+            );
+        }
+    }
+
+    fn judge(&mut self, searched: &Searched, saved: Option<&FeedState>, now: u64) {
+        let Searched { identity, verdict, evidence, .. } = searched;
+        let own = saved.filter(|saved| identity.is_of(saved));
+        let is_replaced =
+            saved.is_some_and(|saved| saved.upstream_created_at != identity.upstream_created_at);
+        match *verdict {
+            Verdict::Empty if evidence.has_changed => {
+                self.end = Some(0);
+                self.detail = "the destination is empty, and upstream no longer has the message \
+                               before the saved position"
+                    .to_owned();
+                self.advice = "copy all that upstream has with --accept-tail auto".to_owned();
+                return;
+            }
+            Verdict::Empty => self.empty(saved),
+            Verdict::Found { end, place, tail, last } => {
+                self.end = Some(end);
+                self.compared = Some((place.compared, tail));
+                let missing = missing(identity, saved, end, place.offset + 1).unwrap_or(0);
+                if let missing @ 1.. = missing.saturating_sub(evidence.unmapped) {
+                    self.detail = format!(
+                        "the last messages are those up to upstream offset {}, and {missing} that \
+                         were copied before them are not there any more",
+                        place.offset
+                    );
+                    self.advice = format!(
+                        "fill in what is missing by hand, or accept that it is gone with \
+                         --accept-tail {}",
+                        place.offset + 1
+                    );
+                    return self.offer_copy(identity, saved);
+                }
+                self.entry = found(identity, saved, end, place, last);
+                self.kind = if self.entry.is_some() { Kind::Found } else { Kind::Unchanged };
+                self.detail = thin(place, tail);
+            }
+            Verdict::Accepted { end, position, agreed } => {
+                self.accept(searched, saved, (end, position, agreed), now);
+            }
+            Verdict::Refused(Refusal::Nowhere { end, tail: 0, upstream_end, .. })
+                if trimmed_position(own, (end, upstream_end), evidence).is_some() =>
+            {
+                (self.end, self.kind) = (Some(end), Kind::Unchanged);
+                self.detail =
+                    "retention has emptied the destination; its end is the saved one".into();
+            }
+            Verdict::Refused(ref refusal @ Refusal::Nowhere { first, nearest: None, .. })
+                if evidence.has_changed || is_replaced =>
+            {
+                self.refuse(refusal);
+                self.candidates = vec![first];
+                self.advice = format!(
+                    "upstream was purged, recreated or rewritten; if all that it holds is new to \
+                     the destination, copy it with --accept-tail {first}"
+                );
+                return;
+            }
+            Verdict::Refused(ref refusal) => self.refuse(refusal),
+        }
+        self.offer_copy(identity, saved);
+    }
+
+    /// Continues at `position`. The saved map stays up to the last message that was found equal.
+    fn accept(
+        &mut self,
+        Searched { identity, evidence, before, .. }: &Searched,
+        saved: Option<&FeedState>,
+        (end, position, agreed): (u64, u64, Option<u64>),
+        now: u64,
+    ) {
+        let Accepted { mut entry, gap, repeats } =
+            accepted(identity, saved, end, position, agreed, now);
+        let common = evidence.common_end.zip(saved).filter(|_| agreed == Some(position));
+        if let Some((common_end, saved)) = common
+            && let Some(map) = saved.map().continued(common_end, position, end)
+        {
+            entry.deltas = map.pieces().to_vec();
+            self.unshared = (common_end < end).then_some(common_end..end);
+        }
+        entry.last = *before;
+        (self.end, self.kind) = (Some(end), Kind::Accepted);
+        (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
+        let lost = lost(identity, saved, end, agreed).map(|lost| describe_lost(&lost, position));
+        let compared = match saved {
+            None => Some("no saved position to compare with".to_owned()),
+            Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
+                Some("the saved position belongs to another upstream topic".into())
+            }
+            Some(_) => skipped(gap, repeats),
+        };
+        let reversed = evidence.is_reversed.then(|| describe_reversed(self.unshared.as_ref()));
+        let expired = evidence.earliest.filter(|earliest| *earliest > position);
+        let expired = expired.map(|earliest| describe_expired(&(position..earliest)));
+        let said: Vec<_> = [reversed, lost, compared, expired].into_iter().flatten().collect();
+        self.detail = match evidence.earliest {
+            _ if !said.is_empty() => said.join("; "),
+            Some(_) => "nothing is skipped or copied twice".to_owned(),
+            None => "nothing that upstream still has is skipped or copied twice".to_owned(),
+        };
+    }
+
+    fn refuse(&mut self, refusal: &Refusal) {
+        (self.detail, self.advice) = (refusal.to_string(), refusal.advice());
+        let (end, candidates) = match *refusal {
+            Refusal::Nowhere { end, nearest, .. } => {
+                (end, nearest.iter().map(|nearest| nearest.offset + 1).collect())
+            }
+            Refusal::Forked { end, position, .. } | Refusal::Mingled { end, position, .. } => {
+                self.agreed = Some(position);
+                (end, vec![position])
+            }
+            Refusal::TwoPlaces { end, first, second } => {
+                (end, vec![first.offset + 1, second.offset + 1])
+            }
+            Refusal::TooFew { end, place } => (end, vec![place.offset + 1]),
+            Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => return,
+        };
+        (self.end, self.candidates) = (Some(end), candidates);
+    }
+
+    fn empty(&mut self, saved: Option<&FeedState>) {
+        self.end = Some(0);
+        let known = saved.and_then(|saved| saved.map().downstream(saved.position)).unwrap_or(0);
+        if known > 0 {
+            self.detail =
+                format!("the destination is empty; the saved state says that it ends at {known}");
+            self.advice = "restore it, or set on_destination_lost; or name the next upstream \
+                           offset to copy with --accept-tail"
+                .to_owned();
+            return;
+        }
+        self.kind = Kind::Empty;
+        self.detail =
+            "nothing was copied yet: a start begins where the configuration says".to_owned();
+    }
+
+    /// Whether this outcome makes the command report a problem.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.kind == Kind::Refused
+    }
+
+    /// Whether the saved state changes.
+    pub(crate) fn is_change(&self) -> bool {
+        self.entry.is_some() || self.replaced.is_some()
+    }
+
+    /// The entry that is removed without a new one of the same names.
+    pub(crate) fn removed(&self) -> Option<&FeedState> {
+        self.replaced.as_ref().filter(|old| self.entry.is_none() || old.upstream != self.upstream)
+    }
+
+    /// Whether the position was neither found nor saved in a readable file.
+    pub(crate) fn begins_anew(&self) -> bool {
+        self.is_refused() && self.saved.is_none()
+    }
+
+    /// The topic and partition, for messages.
+    pub(crate) fn name(&self) -> String {
+        let topic = if self.upstream == self.downstream {
+            self.upstream.to_string()
+        } else {
+            format!("{} → {}", self.upstream, self.downstream)
+        };
+        match self.partition {
+            Some(partition) => format!("{topic} partition {partition}"),
+            None => topic,
+        }
+    }
+
+    /// The next upstream offset to copy, where that is known now.
+    fn position(&self) -> Option<u64> {
+        let confirmed = self.saved.filter(|_| self.kind == Kind::Unchanged);
+        self.entry.as_ref().map(|entry| entry.position).or(confirmed)
+    }
+
+    fn delta(&self) -> Option<i64> {
+        self.entry.as_ref()?.deltas.last().map(|piece| piece.delta)
+    }
+
+    fn row(&self) -> Vec<String> {
+        fn cell(value: Option<impl ToString>) -> String {
+            value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+        }
+        vec![
+            cell(self.partition),
+            cell(self.end),
+            cell(self.saved),
+            cell(self.position()),
+            cell(self.delta()),
+            cell(self.compared.map(|(compared, _)| compared)),
+            self.kind.as_str().to_owned(),
+            format!("{}", self.upstream),
+        ]
+    }
+
+    /// Renders the outcome as JSON.
+    pub(crate) fn json(&self) -> Value {
+        let topic = |name: &TopicName| json!({"stream": *name.stream, "topic": *name.topic});
+        let gap = self.gap.map(|gap| span(gap.first, gap.last));
+        json!({
+            "upstream": topic(&self.upstream),
+            "downstream": topic(&self.downstream),
+            "partition": self.partition,
+            "result": self.kind.as_str(),
+            "destination_end": self.end,
+            "saved_position": self.saved,
+            "position": self.position(),
+            "delta": self.delta(),
+            "epoch": self.entry.as_ref().map(|entry| entry.epoch),
+            "compared": self.compared.map(|(compared, _)| compared),
+            "gap": gap,
+            "destination_only": self.unshared.as_ref().map(|it| span(it.start, it.end - 1)),
+            "repeats": self.repeats.map(|it| span(it.first, it.last)),
+            "detail": self.detail,
+            "advice": self.advice,
+            "candidates": self.candidates,
+        })
+    }
+}
+
+/// Renders the outcomes as a table, followed by their details.
+pub(crate) fn text(outcomes: &[Outcome]) -> String {
+    let head = ["partition", "end", "saved", "position", "delta", "compared", "result", "topic"];
+    let rows: Vec<_> = outcomes.iter().map(Outcome::row).collect();
+    let mut text = table(&head, &rows);
+    for outcome in outcomes.iter().filter(|outcome| !outcome.detail.is_empty()) {
+        text.push_str(&format!("{}: {}\n", outcome.name(), outcome.detail));
+        if !outcome.advice.is_empty() {
+            text.push_str(&format!("  to do: {}\n", outcome.advice));
+        }
+    }
+    text + &together(outcomes)
+}
+
+/// Suggests one command for all partitions of a topic that have an agreed offset. Guesses are left
+/// out, because an operator has to verify them.
+fn together(outcomes: &[Outcome]) -> String {
+    let mut topics: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for outcome in outcomes {
+        if let (Some(partition), Some(place)) = (outcome.partition, outcome.agreed) {
+            let places = topics.entry(outcome.upstream.to_string()).or_default();
+            places.push(format!("{partition}:{place}"));
+        }
+    }
+    let several = topics.into_iter().filter(|(_, places)| places.len() > 1);
+    let line = |(topic, places): (String, Vec<String>)| {
+        let places = places.join(",");
+        format!("{topic}: all these places at once: --topic {topic} --accept-tail {places}\n")
+    };
+    several.map(line).collect()
+}
+
+fn span(first: u64, last: u64) -> Value {
+    json!({"first": first, "last": last, "messages": last - first + 1})
+}
+
+/// Notes that the result rests on fewer messages than usual.
+fn thin(place: Place, tail: u64) -> String {
+    use crate::ops::rebuild::search::TAIL_MESSAGES;
+    let compared = place.compared;
+    if compared < tail {
+        let from = place.offset + 1 - compared;
+        format!(
+            "decided by {compared} messages instead of {tail}: upstream has none below offset \
+             {from}"
+        )
+    } else if compared < TAIL_MESSAGES {
+        format!("decided by {compared} messages: the destination has no more")
+    } else {
+        String::new()
+    }
+}
+
+fn describe_lost(lost: &Range<u64>, position: u64) -> String {
+    let (first, last) = (lost.start, lost.end - 1);
+    let text = format!(
+        "the destination has lost acked messages: upstream offsets {first} to {last} are not found \
+         there"
+    );
+    if position > last {
+        return text;
+    }
+    format!("{text}, and the copy goes back to offset {position}")
+}
+
+fn describe_reversed(unshared: Option<&Range<u64>>) -> String {
+    let only = unshared.map(|Range { start, end }| {
+        format!("; the destination keeps offsets {start} to {}, which upstream lacks", end - 1)
+    });
+    format!("the saved position is that of the opposite direction{}", only.unwrap_or_default())
+}
+
+fn describe_expired(expired: &Range<u64>) -> String {
+    format!(
+        "retention has removed upstream offsets {} to {}, so they cannot be copied: the next start \
+         applies on_offset_expired",
+        expired.start,
+        expired.end - 1
+    )
+}
+
+fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> Option<String> {
+    Some(match (gap, repeats) {
+        (Some(gap), _) => format!(
+            "upstream offsets {} to {} ({} messages) will not be copied: a gap record",
+            gap.first,
+            gap.last,
+            gap.len()
+        ),
+        (None, Some(it)) => format!(
+            "upstream offsets {} to {} ({} messages) will be copied once more: a repeat record",
+            it.first,
+            it.last,
+            it.len()
+        ),
+        (None, None) => return None,
+    })
+}

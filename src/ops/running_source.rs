@@ -1,0 +1,28 @@
+//! A source in a running daemon, as a command sees it through the admin interface.
+//!
+//! Commands such as `cutover` work with and without a daemon. If one holds the state directory,
+//! they ask it to pause or to release the source. The command line supplies the HTTP client.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::exit::Failure;
+
+/// Connects to the daemon. A command calls this only when it needs one.
+pub(crate) type ConnectToDaemon<'a> = &'a dyn Fn() -> Result<Box<dyn RunningSource>, Failure>;
+
+/// One source of a running daemon.
+pub(crate) trait RunningSource {
+    /// The source's object in `/status`.
+    fn status(&self) -> Result<Value, Failure>;
+
+    /// Whether the daemon has the source, and it is neither paused nor stopped.
+    fn is_running(&self) -> Result<bool, Failure>;
+
+    /// Sends an admin command without a body, such as `pause`.
+    fn command(&self, command: &str) -> Result<(), Failure>;
+
+    /// Repeats a command that outlasts its request, until it has ended or `limit` has passed.
+    fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure>;
+}

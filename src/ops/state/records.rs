@@ -1,0 +1,102 @@
+//! Writes the records of a shared source in etcd for a reset or a rebuild, and keeps a copy of
+//! those that are removed.
+//!
+//! Each record is replaced or deleted by one write, so an interrupted command leaves every unit
+//! with its old state or its new one.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::SetAside;
+use super::control::remembering;
+use super::shared_source::SharedSource;
+use crate::config::Config;
+use crate::control::control_file;
+use crate::coordination::store::Write;
+use crate::coordination::{Key, Record, Unit, record};
+use crate::ops::exit::{Exit, Stop};
+use crate::shard::driver::clock::wall;
+use crate::statefile::control::{self, ControlState};
+use crate::statefile::inspect::file_name;
+use crate::statefile::{FeedState, StateFile};
+
+/// See [`super::control::remember`].
+pub(crate) fn remember(plan: &Config, source: &mut SharedSource<'_>) -> Result<(), Stop> {
+    let key = source.key.clone();
+    let state = remembering(ControlState::default(), plan, &source.files(), &key);
+    let old = source.view.records_of(&key).map(|(unit, _)| unit).filter(|unit| {
+        let is_stale = |topic| control::is_destination(topic) && !state.starts.contains_key(topic);
+        unit.topic.as_ref().is_some_and(is_stale)
+    });
+    let old = old.map(|unit| Write::Delete(Key::State(unit.clone())));
+    let new = state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let new = new.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
+    let writes: Vec<_> = new.chain(old).collect();
+    if !writes.is_empty() {
+        source.write(writes)?;
+    }
+    Ok(())
+}
+
+/// Writes the rebuilt entries, and removes the records of `removed` and those that cannot be read.
+pub(crate) fn rebuild<'e>(
+    dir: &Path,
+    source: &mut SharedSource<'_>,
+    entries: impl Iterator<Item = &'e FeedState>,
+    removed: impl Iterator<Item = &'e FeedState>,
+) -> Result<SetAside, Stop> {
+    let records = source.view.records_of(&source.key);
+    let broken = records.filter(|(unit, bytes)| Record::read(unit, bytes).is_err());
+    let broken: Vec<Unit> = broken.map(|(unit, _)| unit.clone()).collect();
+    let aside = keep_copy(dir, source, &broken)?;
+    let mut values: BTreeMap<Unit, _> = broken.into_iter().map(|unit| (unit, None)).collect();
+    for entry in entries {
+        // The entry has a new epoch, which supersedes the start and the stop of its partition.
+        let mut new = Record::default();
+        new.set_entry(&source.key, entry.clone(), wall().0);
+        values.insert(record::of_entry(&source.key, entry), Some(new.encode()));
+    }
+    let writes = values.into_iter().map(|(unit, value)| match value {
+        Some(value) => Write::Put(Key::State(unit), value, None),
+        None => Write::Delete(Key::State(unit)),
+    });
+    let removed = removed.map(|old| Write::Delete(Key::State(record::of_entry(&source.key, old))));
+    let writes = writes.chain(removed).collect();
+    source.write(writes)?;
+    Ok(aside)
+}
+
+/// Copies records to `dir`: the readable ones as a state file and a control file, and the others
+/// as they are.
+pub(crate) fn keep_copy(
+    dir: &Path,
+    source: &SharedSource<'_>,
+    units: &[Unit],
+) -> Result<SetAside, Stop> {
+    let key = &source.key;
+    let records = source.view.records_of(key).filter(|(unit, _)| units.binary_search(unit).is_ok());
+    let (readable, broken): (Vec<_>, Vec<_>) =
+        records.partition(|(unit, bytes)| Record::read(unit, bytes).is_ok());
+    let all = record::join(key, readable.into_iter()).map_err(|why| (Exit::State, why))?;
+    let (prefix, stamp) = (source.name(&Key::State(Unit::of_source(key))), wall().0);
+    let starts = (!all.control.is_empty()).then(|| all.control.encode());
+    let files = [
+        (file_name(key, 0), all.file.as_ref().map(StateFile::encode)),
+        (control::file_name(key), starts),
+    ];
+    let files = files.into_iter().filter_map(|(name, image)| Some((prefix.clone(), name, image?)));
+    let broken = broken.into_iter().enumerate().map(|(number, (unit, bytes))| {
+        (source.name(&Key::State(unit.clone())), format!("{key}.{number}.record"), bytes.to_vec())
+    });
+    let copy = |(from, name, image): (String, String, Vec<u8>)| {
+        let to = dir.join(format!("{name}.aside-{stamp}"));
+        match control_file::replace_durably(&to, &image) {
+            Ok(()) => Ok((from, to.display().to_string())),
+            Err(error) => {
+                let why = format!("copying {from} to {to:?} failed: {error}; nothing was changed");
+                Err(Stop::Other(Exit::State, why))
+            }
+        }
+    };
+    files.chain(broken).map(copy).collect()
+}

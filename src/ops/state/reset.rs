@@ -1,0 +1,249 @@
+//! `tidegate state reset`: makes a source, a topic or a partition start as new.
+//!
+//! Nothing is deleted. State files are renamed or rewritten, and records in etcd are copied to
+//! `state_dir` first. Each record is removed by one write, so repeating an interrupted command
+//! finishes the job.
+
+use std::path::Path;
+
+use super::forget::{self, Removed, Selection};
+use super::local_source::LocalSource;
+use super::records::{keep_copy, remember};
+use super::saved::SavedState;
+use super::shared_source::SharedSource;
+use super::{SetAside, check_source, control, load, set_aside, store};
+use crate::batch::Direction;
+use crate::config::Config;
+use crate::coordination::store::Write;
+use crate::coordination::{Header, Key, Unit};
+use crate::ops::exit::{Exit, Stop};
+use crate::ops::operator::Operator;
+use crate::ops::running_source::ConnectToDaemon;
+use crate::ops::statedir;
+use crate::shard::driver::clock::wall;
+use crate::statefile::StateFiles;
+use crate::statefile::control::{ControlState, is_destination};
+use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
+use crate::statefile::routed::OFFSETS_KIND;
+
+/// Which positions to forget.
+pub(crate) struct ResetRequest<'a> {
+    /// The configuration file.
+    pub config: &'a Path,
+    pub source: String,
+    /// `None` for the whole source.
+    pub selection: Option<Selection<'a>>,
+    pub operator: &'a dyn Operator,
+    pub connect: ConnectToDaemon<'a>,
+}
+
+/// What a reset has done.
+pub(crate) enum ResetOutcome<'a> {
+    /// The source had no saved state.
+    NothingSaved,
+    /// The whole source was reset. `next_start` says where it will begin.
+    Source { aside: SetAside, next_start: &'static str },
+    /// One topic or partition was reset.
+    Part { selection: Selection<'a>, removed: Vec<Removed> },
+}
+
+pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Stop> {
+    let mut plan = load(args.config)?;
+    let written = match args.selection {
+        Some(_) => None,
+        None => store::written_direction(args.config, &plan, &args.source)?,
+    };
+    written.iter().for_each(|direction| plan.set_direction(&args.source, direction));
+    if let Some(source) = SharedSource::open(&plan, &args.source)? {
+        return reset_shared(args, &plan, source, written);
+    }
+    let local = LocalSource::lock(&plan, &args.source, args.connect)?;
+    let dir = local.dir;
+    let saved = SavedState { files: local.read()?, ..SavedState::default() };
+    check_source(&plan, &saved, &args.source)?;
+    let files = saved.files.of(&args.source);
+    if let Some(selection) = args.selection {
+        return reset_some(args, &plan, dir, &files, selection);
+    }
+    let has_control = files.controlled().next().is_some();
+    if !files.is_empty() || has_control {
+        let mut lines: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
+        let (source, count) = (&args.source, files.len());
+        lines.push(next_start(&plan, &files, source).to_owned());
+        let question = format!("Forget the positions of {source:?}, {count} file(s)?");
+        args.operator.confirm(&question, &lines)?;
+    }
+    end_import(args, &plan)?;
+    written.map_or(Ok(()), |direction| store::set_direction(dir, &args.source, &direction))?;
+    control::remember(dir, &plan, &files, &args.source)?;
+    let moved = set_aside(&files).map_err(|(path, error)| {
+        let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
+        Stop::Other(Exit::State, message)
+    })?;
+    let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
+    control::write(dir, &files, &args.source, &kept)
+        .map_err(|message| Stop::Other(Exit::State, message))?;
+    if moved.is_empty() && !has_control {
+        return Ok(ResetOutcome::NothingSaved);
+    }
+    Ok(ResetOutcome::Source { aside: moved, next_start: next_start(&plan, &files, &args.source) })
+}
+
+/// Keeps the next start from taking the position in `import_state` for the one that is reset.
+fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), Stop> {
+    let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
+    let Some(path) = plan.imports.get(source) else { return Ok(()) };
+    let marker = crate::control::import::mark(dir, source).map_err(|error| {
+        Stop::Other(Exit::State, format!("writing to {dir:?} failed: {error}; nothing was reset"))
+    })?;
+    args.operator
+        .inform(&format!("{source}: {path:?} is not imported unless {marker:?} is removed"));
+    Ok(())
+}
+
+/// What a source does at its next start without the positions in `files`.
+fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
+    let routed = plan.routed.iter().find(|it| *it.delivery.key == *source);
+    // Without a position, only the configuration tells the kind.
+    let is_capture = routed.filter(|_| files.is_empty()).map(|it| it.capture().is_some());
+    let opaque = files.newest_opaque(source);
+    if opaque.iter().any(|(_, it)| it.checkpoint.kind != OFFSETS_KIND) || is_capture == Some(false)
+    {
+        return "the next start begins as the first one did, so messages may be sent again; unread \
+            ones are skipped if initial_offset is \"latest\" or \"now\", and exclude_columns does \
+            not follow earlier renames";
+    }
+    if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
+        return "the next start begins where the replication slot was confirmed, or creates a new \
+            slot and begins there; earlier changes are not captured";
+    }
+    "the next start begins at initial_offset, or at the first message if from and to were swapped; \
+     a destination that has messages already is handled by on_nonempty_destination"
+}
+
+/// Resets one topic or partition of a source.
+fn reset_some<'a>(
+    args: &ResetRequest<'a>,
+    plan: &Config,
+    dir: &Path,
+    files: &StateFiles,
+    selection: Selection<'a>,
+) -> Result<ResetOutcome<'a>, Stop> {
+    let state_stop = |message| Stop::Other(Exit::State, message);
+    let rewrite = forget::plan(files, selection, wall().0).map_err(state_stop)?;
+    let before = control::current(files, &args.source);
+    let kept = control::without(before.clone(), selection);
+    if rewrite.removed.is_empty() && kept == before {
+        return Err(Stop::Other(Exit::Usage, nothing_matches(args, files, selection)));
+    }
+    let lines: Vec<String> = rewrite.removed.iter().map(removed_text).collect();
+    let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
+    args.operator.confirm(&question, &lines)?;
+    end_import(args, plan)?;
+    control::remember(dir, plan, files, &args.source)?;
+    forget::write(dir, files, &rewrite.states).map_err(state_stop)?;
+    let kept = control::remembering(kept, plan, files, &args.source);
+    control::write(dir, files, &args.source, &kept).map_err(state_stop)?;
+    Ok(ResetOutcome::Part { selection, removed: rewrite.removed })
+}
+
+fn nothing_matches(
+    args: &ResetRequest<'_>,
+    files: &[FoundFile],
+    selection: Selection<'_>,
+) -> String {
+    let merged = merge(files);
+    let feeds = merged.sources.iter().flat_map(|source| &source.feeds);
+    let mut known: Vec<String> = feeds
+        .map(|feed| {
+            let TopicReport { stream, topic } = &feed.upstream;
+            format!("{stream}/{topic} partition {}", feed.partition)
+        })
+        .collect();
+    known.dedup();
+    let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
+    format!(
+        "no position of {} is saved for source {:?}; saved are: {known}; nothing was changed",
+        selection.text(),
+        args.source
+    )
+}
+
+pub(crate) fn removed_text(removed: &Removed) -> String {
+    let Removed { file, upstream, partition, position, .. } = removed;
+    format!("{upstream} partition {partition}, position {position}, from {file}")
+}
+
+/// The members run until the operator has confirmed.
+fn reset_shared<'a>(
+    args: &ResetRequest<'a>,
+    plan: &Config,
+    mut source: SharedSource<'_>,
+    direction: Option<Direction>,
+) -> Result<ResetOutcome<'a>, Stop> {
+    let dir = &plan.daemon.state_dir;
+    statedir::check_directory(dir)?;
+    statedir::probe_writable(dir)?;
+    if let Some(selection) = args.selection {
+        return reset_some_shared(args, plan, source, selection);
+    }
+    let count = source.view.records_of(&source.key).count();
+    let question = format!("Forget the positions of {:?}, {count} key(s) in etcd?", args.source);
+    args.operator
+        .confirm(&question, &[next_start(plan, &source.files(), &args.source).to_owned()])?;
+    source.lock("state reset")?;
+    if direction.is_some() {
+        source.set_header(|header| Some(Header { direction: direction.clone(), ..header }))?;
+    }
+    let files = source.files();
+    let mut units: Vec<Unit> = source.view.records_of(&source.key).map(|it| it.0.clone()).collect();
+    let aside = keep_copy(dir, &source, &units)?;
+    end_import(args, plan)?;
+    remember(plan, &mut source)?;
+    units.retain(|unit| !unit.topic.as_ref().is_some_and(is_destination));
+    delete(&mut source, units)?;
+    Ok(ResetOutcome::Source { aside, next_start: next_start(plan, &files, &args.source) })
+}
+
+fn reset_some_shared<'a>(
+    args: &ResetRequest<'a>,
+    plan: &Config,
+    mut source: SharedSource<'_>,
+    selection: Selection<'a>,
+) -> Result<ResetOutcome<'a>, Stop> {
+    source.require_complete()?;
+    let units = selected(&source, selection);
+    if units.iter().all(|unit| unit.partition.is_none() && selection.partition.is_some()) {
+        return Err(Stop::Other(Exit::Usage, nothing_matches(args, &source.files(), selection)));
+    }
+    let keys: Vec<String> = units.into_iter().map(|it| source.name(&Key::State(it))).collect();
+    let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
+    args.operator.confirm(&question, &keys)?;
+    source.lock("state reset")?;
+    source.require_complete()?;
+    // A record that cannot be read holds nothing of another unit.
+    let files = source.files();
+    let usable: Vec<FoundFile> = files.iter().filter(|it| it.state.is_ok()).cloned().collect();
+    let rewrite = forget::plan(&usable, selection, 0).map_err(|why| (Exit::State, why))?;
+    let units = selected(&source, selection);
+    let aside = keep_copy(&plan.daemon.state_dir, &source, &units)?;
+    end_import(args, plan)?;
+    remember(plan, &mut source)?;
+    delete(&mut source, units)?;
+    aside.iter().for_each(|(_, to)| args.operator.inform(&format!("kept a copy in {to}")));
+    Ok(ResetOutcome::Part { selection, removed: rewrite.removed })
+}
+
+/// The record of a topic goes with that of any partition, because it holds the topic's start.
+fn selected(source: &SharedSource<'_>, selection: Selection<'_>) -> Vec<Unit> {
+    let covers = |unit: &&Unit| {
+        unit.topic.as_ref().is_some_and(|(upstream, _)| selection.names(upstream))
+            && selection.partition.zip(unit.partition).is_none_or(|(wanted, id)| wanted == id)
+    };
+    source.view.records_of(&source.key).map(|(unit, _)| unit).filter(covers).cloned().collect()
+}
+
+fn delete(source: &mut SharedSource<'_>, units: Vec<Unit>) -> Result<(), Stop> {
+    source.write(units.into_iter().map(|unit| Write::Delete(Key::State(unit))).collect())?;
+    Ok(source.complete()?)
+}

@@ -1,0 +1,153 @@
+//! The place of a source's state, for the commands that change it in either place.
+
+use std::path::Path;
+
+use super::local_source::LocalSource;
+use super::shared_source::SharedSource;
+use crate::batch::{Direction, TopicName};
+use crate::config::{Config, direction};
+use crate::control::cut_over::Pauses;
+use crate::control::group::home;
+use crate::control::held_topics;
+use crate::coordination::{Header, Hold};
+use crate::ops::exit::{Exit, Failure, Stop};
+use crate::shard::driver::files::FileFaults;
+use crate::statefile::held_topics::HeldTopics;
+
+/// The command holds the source's lock there.
+pub(crate) enum Store<'a> {
+    Directory(Box<LocalSource<'a>>),
+    Etcd(Box<SharedSource<'a>>),
+}
+
+/// Where a mirror stands between cutovers and failbacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Standing {
+    pub is_cut_over: bool,
+    /// The direction that the last failback has saved.
+    pub direction: Option<Direction>,
+    /// The direction that a failback takes, if the cutover has recorded it.
+    pub failback: Option<Direction>,
+}
+
+impl Standing {
+    /// From `state_dir`, unless the source has a `header` in etcd. It needs no lock.
+    pub fn read(dir: &Path, key: &str, header: Option<&Header>) -> Result<Standing, Failure> {
+        let faults = FileFaults::default();
+        let markers = Pauses::new(dir, &faults);
+        let is_marked = markers.is_cut_over(key).map_err(|error| failed(dir, &error))?;
+        if let Some(Header { hold, direction, failback, .. }) = header.cloned() {
+            let is_cut_over = matches!(hold, Hold::CutOver(at) if is_marked || at != home(dir));
+            return Ok(Standing { is_cut_over, direction, failback });
+        }
+        let state = |why| (Exit::State, why);
+        Ok(Standing {
+            is_cut_over: is_marked,
+            direction: direction::saved(dir, key).map_err(state)?,
+            failback: direction::read(&markers.cutover_marker(key)).map_err(state)?,
+        })
+    }
+}
+
+/// The topics that were cut over singly.
+pub(crate) fn held(dir: &Path, key: &str, header: Option<&Header>) -> Result<HeldTopics, Failure> {
+    match header {
+        Some(header) => Ok(header.topics.clone()),
+        None => held_topics::read(dir, key).map_err(|why| (Exit::State, why)),
+    }
+}
+
+/// The direction in the `file`, if a source that was cut over has the opposite one from an earlier
+/// failback. A reset or rebuild of all of it is then a failback by hand, which the file directs.
+pub(crate) fn written_direction(
+    file: &Path,
+    plan: &Config,
+    key: &str,
+) -> Result<Option<Direction>, Stop> {
+    let shared = SharedSource::open(plan, key)?;
+    let header = shared.as_ref().and_then(SharedSource::header);
+    let standing = Standing::read(&plan.daemon.state_dir, key, header)?;
+    let Some(saved) = standing.direction.filter(|_| standing.is_cut_over) else { return Ok(None) };
+    let written = Config::load_with(file, false, &|_, _| Ok(None)).ok();
+    Ok(written.and_then(|it| it.direction(key)).filter(|it| it.from != saved.from))
+}
+
+/// Saves the result of [`written_direction`] in `state_dir`.
+pub(crate) fn set_direction(dir: &Path, key: &str, to: &Direction) -> Result<(), Failure> {
+    let saved = Pauses::new(dir, &FileFaults::default()).set_direction(key, to, true);
+    saved.map_err(|error| failed(dir, &error))
+}
+
+impl Store<'_> {
+    pub fn header(&self) -> Option<&Header> {
+        let Store::Etcd(source) = self else { return None };
+        source.header()
+    }
+
+    /// The source stays cut over.
+    pub fn set_direction(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => set_direction(source.dir, key, to),
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { direction: Some(to.clone()), ..it }))
+            }
+        }
+    }
+
+    /// Ends the cutover of single topics, which must not hold them in the opposite direction.
+    pub fn release_topics(
+        &mut self,
+        key: &str,
+        is_released: impl Fn(&TopicName) -> bool,
+    ) -> Result<(), Failure> {
+        let old = match self {
+            // The daemon does not run a source whose list cannot be read.
+            Store::Directory(source) => held(source.dir, key, None).unwrap_or_default(),
+            Store::Etcd(source) => source.header().map(|it| it.topics.clone()).unwrap_or_default(),
+        };
+        let mut kept = old.clone();
+        kept.0.retain(|name, _| !is_released(name));
+        match self {
+            _ if kept == old => Ok(()),
+            Store::Directory(source) => {
+                held_topics::write(source.dir, key, &kept).map_err(|why| failed(source.dir, &why))
+            }
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { topics: kept.clone(), ..it }))
+            }
+        }
+    }
+
+    /// Records the direction of a failback before any position has it.
+    pub fn begin_failback(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => with_markers(source, |it| it.set_cut_over(key, Some(to))),
+            Store::Etcd(source) => {
+                source.set_header(|it| Some(Header { failback: Some(to.clone()), ..it }))
+            }
+        }
+    }
+
+    /// Ends the cutover and saves that direction, in one step. Returns without the lock.
+    pub fn finish_failback(self, key: &str) -> Result<(), Failure> {
+        match self {
+            Store::Directory(source) => with_markers(&source, |it| it.fail_back(key)),
+            Store::Etcd(mut source) => source.set_header(|mut header| {
+                let direction = header.failback.take().or(header.direction.take());
+                Some(Header { hold: Hold::None, direction, ..header })
+            }),
+        }
+    }
+}
+
+fn with_markers(
+    source: &LocalSource<'_>,
+    change: impl FnOnce(Pauses<'_>) -> std::io::Result<()>,
+) -> Result<(), Failure> {
+    let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
+    change(Pauses::new(source.dir, &faults)).map_err(|error| failed(source.dir, &error))
+}
+
+fn failed(dir: &Path, error: &std::io::Error) -> Failure {
+    (Exit::State, format!("a marker in {}: {error}; run the same command again", dir.display()))
+}

@@ -1,0 +1,276 @@
+//! The results of a verification, as text, as JSON and as an exit code.
+
+use serde_json::{Value, json};
+
+use super::compare::Tally;
+use super::difference::Difference;
+use crate::batch::{Gap, Repeat, SourceKey, TopicName};
+use crate::config::TopicPlan;
+use crate::ops::exit::Exit;
+use crate::ops::text::utc;
+use crate::statefile::FeedState;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// At least one message was compared, and all are equal.
+    Equal,
+    NothingToCompare,
+    /// Upstream was not read. The destination ends with the last copy, by its saved fingerprint.
+    LastCopyIntact,
+    /// No position is saved, and the destination has no message.
+    NotStarted,
+    /// No position is saved for the messages at the destination.
+    NoState,
+    UpstreamDeleted,
+    Different(Difference),
+    /// A cluster could not be read.
+    Failed(String),
+}
+
+impl Verdict {
+    fn as_str(&self) -> &'static str {
+        match self {
+            Verdict::Equal => "equal",
+            Verdict::NothingToCompare => "nothing_to_compare",
+            Verdict::LastCopyIntact => "last_copy_intact",
+            Verdict::NotStarted => "not_started",
+            Verdict::NoState => "no_state",
+            Verdict::UpstreamDeleted => "upstream_missing",
+            Verdict::Different(_) => "different",
+            Verdict::Failed(_) => "failed",
+        }
+    }
+
+    pub fn exit(&self) -> Exit {
+        match self {
+            Verdict::Different(_) => Exit::Findings,
+            Verdict::NoState => Exit::State,
+            Verdict::Failed(_) => Exit::Peer,
+            _ => Exit::Ok,
+        }
+    }
+
+    /// `None` if the counts say everything.
+    fn text(&self) -> Option<String> {
+        let why = match self {
+            Verdict::Equal | Verdict::NothingToCompare | Verdict::LastCopyIntact => return None,
+            Verdict::Different(it) => return Some(format!("different: {}", it.text())),
+            Verdict::NotStarted => "its copy has not begun",
+            Verdict::NoState => {
+                "the destination has messages and no position is saved; run `tidegate state \
+                 rebuild`"
+            }
+            Verdict::UpstreamDeleted => "upstream has no such topic",
+            Verdict::Failed(why) => why,
+        };
+        Some(format!("not compared: {why}"))
+    }
+}
+
+/// The result for one partition, or for a topic whose partitions are unknown.
+#[derive(Clone, Debug)]
+pub(crate) struct Outcome {
+    pub topic: TopicPlan,
+    pub partition: Option<u32>,
+    pub position: Option<u64>,
+    pub verdict: Verdict,
+    pub tally: Tally,
+    pub gaps: Vec<Gap>,
+    pub repeats: Vec<Repeat>,
+}
+
+impl Outcome {
+    pub fn new(topic: &TopicPlan, partition: Option<u32>, verdict: Verdict) -> Outcome {
+        let (topic, (tally, gaps, repeats)) = (topic.clone(), Default::default());
+        Outcome { topic, partition, position: None, verdict, tally, gaps, repeats }
+    }
+
+    pub fn of_entry(entry: &FeedState, verdict: Verdict) -> Outcome {
+        let FeedState { upstream, downstream, gaps, repeats, .. } = entry.clone();
+        let new = Outcome::new(&TopicPlan { upstream, downstream }, Some(entry.partition), verdict);
+        Outcome { position: Some(entry.position), gaps, repeats, ..new }
+    }
+
+    pub fn name(&self) -> String {
+        let partition = self.partition.map(|it| format!(" partition {it}")).unwrap_or_default();
+        format!("{}{partition}", self.topic.upstream)
+    }
+
+    /// One line for each gap record and each repeat record.
+    pub fn records(&self) -> impl Iterator<Item = String> {
+        let gaps = self.gaps.iter().map(|it| ("gap", it.first, it.last, it.found_at));
+        let repeats = self.repeats.iter().map(|it| ("repeat", it.first, it.last, it.found_at));
+        gaps.chain(repeats).map(|(kind, first, last, at)| {
+            format!(
+                "{}: {kind}: upstream offsets {first} to {last}, recorded {}",
+                self.name(),
+                utc(at)
+            )
+        })
+    }
+
+    pub fn json(&self) -> Value {
+        let range = |first, last, at| json!({"first": first, "last": last, "found_at_us": at});
+        let gaps = self.gaps.iter().map(|it| range(it.first, it.last, it.found_at));
+        let repeats = self.repeats.iter().map(|it| range(it.first, it.last, it.found_at));
+        let (difference, error) = match &self.verdict {
+            Verdict::Different(difference) => (Some(difference), None),
+            Verdict::Failed(why) => (None, Some(why)),
+            _ => (None, None),
+        };
+        json!({
+            "upstream": topic_json(&self.topic.upstream),
+            "downstream": topic_json(&self.topic.downstream),
+            "partition": self.partition,
+            "position": self.position,
+            "result": self.verdict.as_str(),
+            "messages": self.tally,
+            "difference": difference,
+            "error": error,
+            "gaps": gaps.collect::<Vec<_>>(),
+            "repeats": repeats.collect::<Vec<_>>(),
+        })
+    }
+}
+
+pub(crate) fn topic_json(name: &TopicName) -> Value {
+    json!({"stream": *name.stream, "topic": *name.topic})
+}
+
+/// The results of one source.
+#[derive(Debug)]
+pub(crate) struct Verified {
+    pub source: SourceKey,
+    pub outcomes: Vec<Outcome>,
+    /// Why all or a part of the source was not verified, with the exit code that follows.
+    pub problems: Vec<(Exit, String)>,
+    /// The messages of the matching topics that the mirror refuses to copy.
+    pub refused_messages: u64,
+}
+
+/// A difference comes first, because it is certain whatever else could not be read.
+pub(crate) fn worst(exits: impl Iterator<Item = Exit>) -> Exit {
+    let exits: Vec<Exit> = exits.collect();
+    let mut order = [Exit::Findings, Exit::Usage, Exit::State, Exit::Peer].into_iter();
+    order.find(|exit| exits.contains(exit)).unwrap_or(Exit::Ok)
+}
+
+/// The result in one word.
+pub(crate) fn result(exit: Exit, tally: Tally) -> &'static str {
+    match exit {
+        Exit::Ok if tally.compared > 0 => "equal",
+        Exit::Ok => "nothing_to_compare",
+        Exit::Findings => "different",
+        _ => "incomplete",
+    }
+}
+
+impl Verified {
+    pub fn refused(source: &SourceKey, exit: Exit, why: String) -> Verified {
+        Verified {
+            source: source.clone(),
+            outcomes: Vec::new(),
+            problems: vec![(exit, why)],
+            refused_messages: 0,
+        }
+    }
+
+    pub fn exit(&self) -> Exit {
+        let outcomes = self.outcomes.iter().map(|outcome| outcome.verdict.exit());
+        worst(outcomes.chain(self.problems.iter().map(|(exit, _)| *exit)))
+    }
+
+    pub fn tally(&self) -> Tally {
+        let mut sum = Tally { left_out: self.refused_messages, ..Tally::default() };
+        self.outcomes.iter().for_each(|outcome| sum += outcome.tally);
+        sum
+    }
+
+    /// Everything but the counts. Partitions that failed for one cause share a line.
+    pub fn details(&self) -> Vec<String> {
+        let mut lines: Vec<String> = self.problems.iter().map(|(_, why)| why.clone()).collect();
+        let is_same_failure = |a: &Outcome, b: &Outcome| {
+            matches!(a.verdict, Verdict::Failed(_)) && a.verdict == b.verdict
+        };
+        for group in self.outcomes.chunk_by(is_same_failure) {
+            let Some(text) = group[0].verdict.text() else { continue };
+            // A topic whose partitions are named does not count once more.
+            let topics = group.chunk_by(|a, b| a.topic == b.topic);
+            let named: Vec<&Outcome> = topics
+                .flat_map(|all| all.iter().filter(|it| it.partition.is_some() || all.len() == 1))
+                .collect();
+            let first = named.first().copied().unwrap_or(&group[0]).name();
+            lines.push(match named.len().saturating_sub(1) {
+                0 => format!("{first}: {text}"),
+                more => format!("{first} and {more} more: {text}"),
+            });
+        }
+        lines.extend(self.outcomes.iter().flat_map(Outcome::records));
+        lines
+    }
+
+    /// Whether every message that upstream holds was compared, and is equal.
+    pub fn is_complete(&self) -> bool {
+        self.exit() == Exit::Ok && self.intact() == 0 && self.tally().left_out == 0
+    }
+
+    fn intact(&self) -> usize {
+        self.outcomes.iter().filter(|it| it.verdict == Verdict::LastCopyIntact).count()
+    }
+
+    fn result(&self) -> &'static str {
+        match self.exit() {
+            Exit::Ok if self.intact() > 0 => "not_compared",
+            exit => result(exit, self.tally()),
+        }
+    }
+
+    pub fn summary(&self) -> String {
+        let (tally, result) = (self.tally(), self.result().replace('_', " "));
+        if let intact @ 1.. = self.intact() {
+            return format!(
+                "{result}: upstream was not read; {intact} of {} partitions end with their last \
+                 saved copy",
+                self.outcomes.len()
+            );
+        }
+        let partitions = self.outcomes.iter().filter(|it| it.tally.compared > 0).count();
+        let is_partial = tally.left_out > 0 && self.exit() == Exit::Ok;
+        let result =
+            if is_partial && tally.compared > 0 { "the compared part is equal" } else { &result };
+        let mut text =
+            format!("{result}: {} messages compared in {partitions} partitions", tally.compared);
+        for (count, what) in [
+            (tally.not_yet_copied, "not yet copied"),
+            (tally.expired, "expired"),
+            (tally.sampled_out, "sampled out"),
+            (tally.before_since, "older than the compared range"),
+            (tally.before_start, "before the start of the saved copy"),
+        ] {
+            text.extend((count > 0).then(|| format!(", {count} {what}")));
+        }
+        if is_partial {
+            text += &format!("; upstream holds {} messages that were not compared", tally.left_out);
+        }
+        text
+    }
+
+    pub fn text(&self) -> String {
+        let mut lines = self.details();
+        lines.extend((!self.outcomes.is_empty()).then(|| self.summary()));
+        let line = |line: &String| format!("{}: {}", self.source, line.replace('\n', "\\n"));
+        lines.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    pub fn json(&self) -> Value {
+        let is_skipped = self.outcomes.is_empty() && !self.problems.is_empty();
+        json!({
+            "source": *self.source,
+            "result": if is_skipped { "not_verified" } else { self.result() },
+            "complete": !is_skipped && self.is_complete(),
+            "messages": self.tally(),
+            "problems": self.problems.iter().map(|(_, why)| why).collect::<Vec<_>>(),
+            "partitions": self.outcomes.iter().map(Outcome::json).collect::<Vec<_>>(),
+        })
+    }
+}

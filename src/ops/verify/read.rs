@@ -1,0 +1,237 @@
+//! Runs the comparisons of one source side by side, and identifies its topics.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use tokio::sync::OnceCell;
+
+use super::compare::{Comparison, Logs, Options, ReplyMemory, Tally};
+use super::difference::Difference;
+use super::outcome::{Outcome, Verdict};
+use super::spans::Span;
+use crate::admin_client::{
+    AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
+};
+use crate::batch::TopicName;
+use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_wire::TopicInfo;
+use crate::ops::clusters::Clusters;
+use crate::shard::driver::clock::wall;
+use crate::statefile::FeedState;
+use crate::time::UnixMicros;
+
+/// The part of each partition to compare.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scope {
+    pub start: Start,
+    /// Above 0 and at most 1.
+    pub share: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    First,
+    /// The first message that upstream appended at or after this time.
+    Since(UnixMicros),
+    /// This many offsets below the saved position.
+    Tail(u64),
+}
+
+/// The saved entries of each topic, by partition.
+pub(crate) type Saved = BTreeMap<TopicPlan, BTreeMap<u32, FeedState>>;
+
+/// A part of the work that is independent of the others.
+#[derive(Clone, Copy)]
+pub(crate) enum Job<'a> {
+    Compare(&'a FeedState),
+    /// The partitions of a topic that have no entry.
+    Unsaved(&'a TopicPlan, Option<&'a BTreeMap<u32, FeedState>>),
+}
+
+impl<'a> Job<'a> {
+    pub fn all(topic: &'a TopicPlan, saved: &'a Saved) -> impl Iterator<Item = Job<'a>> {
+        let entries = saved.get(topic);
+        let compared = entries.into_iter().flat_map(BTreeMap::values).map(Job::Compare);
+        compared.chain([Job::Unsaved(topic, entries)])
+    }
+
+    /// The upstream topic and its copy.
+    fn topics(&self) -> [&'a TopicName; 2] {
+        match *self {
+            Job::Compare(entry) => [&entry.upstream, &entry.downstream],
+            Job::Unsaved(topic, _) => [&topic.upstream, &topic.downstream],
+        }
+    }
+
+    /// The offsets that it advances the progress bar by.
+    fn offsets(&self) -> u64 {
+        match self {
+            Job::Compare(entry) => Span::all(entry).iter().map(Span::len).sum(),
+            Job::Unsaved(..) => 0,
+        }
+    }
+
+    fn outcome(&self, verdict: Verdict) -> Outcome {
+        match self {
+            Job::Compare(entry) => Outcome::of_entry(entry, verdict),
+            Job::Unsaved(topic, _) => Outcome::new(topic, None, verdict),
+        }
+    }
+}
+
+/// The lookups of a topic and its copy.
+struct TopicInfos {
+    original: Option<TopicInfo>,
+    copy: Option<TopicInfo>,
+}
+
+pub(crate) struct Reader<'a> {
+    pub config: &'a Config,
+    pub source: &'a MirrorPlan,
+    pub clusters: &'a Clusters,
+    pub scope: Scope,
+    pub bar: &'a ProgressBar,
+}
+
+impl Reader<'_> {
+    pub async fn run(&self, jobs: &[Job<'_>]) -> Vec<Outcome> {
+        self.bar.inc_length(jobs.iter().map(Job::offsets).fold(0, u64::saturating_add));
+        let memory = ReplyMemory::new();
+        // The first job of a topic looks it up for all of them.
+        let lookups: BTreeMap<_, _> =
+            jobs.iter().map(|job| (job.topics(), OnceCell::new())).collect();
+        let results = each_side_by_side(jobs, async |job| {
+            let lookup = lookups[&job.topics()].get_or_init(|| self.look_up(job.topics())).await;
+            let infos = lookup.as_ref().map_err(AdminError::clone)?;
+            match job {
+                Job::Compare(entry) => Ok(vec![self.partition(entry, infos, &memory).await?]),
+                Job::Unsaved(topic, entries) => self.unsaved(topic, *entries, infos).await,
+            }
+        });
+        let results = results.await;
+        let outcomes = jobs.iter().zip(results).flat_map(|(job, result)| {
+            result.unwrap_or_else(|error| vec![job.outcome(Verdict::Failed(error.to_string()))])
+        });
+        outcomes.collect()
+    }
+
+    async fn look_up(&self, [original, copy]: [&TopicName; 2]) -> Result<TopicInfos, AdminError> {
+        let Clusters { up, down } = self.clusters;
+        let (original, copy) = monoio::join!(up.topic(original), down.topic(copy));
+        Ok(TopicInfos { original: original?, copy: copy? })
+    }
+
+    async fn partition(
+        &self,
+        entry: &FeedState,
+        infos: &TopicInfos,
+        memory: &ReplyMemory,
+    ) -> Result<Outcome, AdminError> {
+        let FeedState { upstream, downstream, partition, .. } = entry;
+        let Clusters { up, down } = self.clusters;
+        let (original, copy) = match identify(entry, infos.original.as_ref(), infos.copy.as_ref()) {
+            Ok(both) => both,
+            Err(verdict) => return Ok(Outcome::of_entry(entry, verdict)),
+        };
+        let (originals, copies) = monoio::join!(
+            up.partition(upstream, *partition, original),
+            down.partition(downstream, *partition, copy)
+        );
+        let logs = Logs { originals: &originals?, copies: &copies?, memory };
+        let options = Options {
+            from: self.first_offset(logs.originals, entry).await?,
+            share: self.scope.share,
+            seed: fastrand::u64(..),
+            message_bytes: original.size.checked_div(original.messages_count).unwrap_or(0),
+            upstream_expires: original.may_have_trimmed(*partition, wall()),
+            destination_expires: copy.may_have_trimmed(*partition, wall()),
+            destination_has_expiry: copy.may_have_removed(Duration::MAX),
+        };
+        let Some(comparison) = Comparison::new(&logs, entry, options) else {
+            return Ok(Outcome::of_entry(entry, Verdict::NoState));
+        };
+        let (mut tally, difference) = comparison.run(&|offsets| self.bar.inc(offsets)).await?;
+        let held = original.partition(*partition).map_or(0, |row| row.messages_count);
+        tally.left_out = held.saturating_sub(tally.compared);
+        let verdict = match difference {
+            Some(difference) => Verdict::Different(difference),
+            None if tally.compared == 0 => Verdict::NothingToCompare,
+            None => Verdict::Equal,
+        };
+        Ok(Outcome { tally, ..Outcome::of_entry(entry, verdict) })
+    }
+
+    async fn first_offset(
+        &self,
+        originals: &PartitionClient<'_>,
+        entry: &FeedState,
+    ) -> Result<u64, AdminError> {
+        match self.scope.start {
+            Start::First => Ok(0),
+            Start::Tail(offsets) => {
+                let end = entry.last.map_or(entry.position, |last| last.offset + 1);
+                Ok(end.saturating_sub(offsets))
+            }
+            Start::Since(time) => Ok(originals.first_since(time).await?.unwrap_or(u64::MAX)),
+        }
+    }
+
+    /// The upstream partitions without an entry. Their copy has not begun, or its state is lost.
+    async fn unsaved(
+        &self,
+        topic: &TopicPlan,
+        entries: Option<&BTreeMap<u32, FeedState>>,
+        infos: &TopicInfos,
+    ) -> Result<Vec<Outcome>, AdminError> {
+        let Some(original) = &infos.original else {
+            let missing = || Outcome::new(topic, None, Verdict::UpstreamDeleted);
+            return Ok(entries.is_none().then(missing).into_iter().collect());
+        };
+        let is_unsaved = |id: &u32| entries.is_none_or(|entries| !entries.contains_key(id));
+        try_side_by_side((0..original.partitions_count).filter(is_unsaved), async |partition| {
+            let mut end = 0;
+            if let Some(copy) = infos.copy.as_ref().filter(|copy| partition < copy.partitions_count)
+            {
+                let copies = self.clusters.down.partition(&topic.downstream, partition, copy);
+                end = copies.await?.log_end().await?;
+            }
+            let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
+            Ok(match end {
+                0 => Outcome {
+                    tally: Tally { not_yet_copied, left_out: not_yet_copied, ..Tally::default() },
+                    ..Outcome::new(topic, Some(partition), Verdict::NotStarted)
+                },
+                _ => Outcome::new(topic, Some(partition), Verdict::NoState),
+            })
+        })
+        .await
+    }
+}
+
+/// Both topics, if they are the ones that the entry belongs to.
+fn identify<'a>(
+    entry: &FeedState,
+    original: Option<&'a TopicInfo>,
+    copy: Option<&'a TopicInfo>,
+) -> Result<(&'a TopicInfo, &'a TopicInfo), Verdict> {
+    let check = |side: &str, info: Option<&'a TopicInfo>, created_at: u64| {
+        let why = match info {
+            None => "does not exist".to_owned(),
+            Some(info) if info.created_at != created_at => {
+                let [now, then] = [info.created_at, created_at].map(UnixMicros);
+                format!("was created {now}, and the position belongs to one created {then}")
+            }
+            Some(info) if entry.partition >= info.partitions_count => {
+                format!("has only {} partitions", info.partitions_count)
+            }
+            Some(info) => return Ok(info),
+        };
+        Err(Verdict::Different(Difference::of_topic(format!("the {side} topic {why}"))))
+    };
+    if original.is_none() {
+        return Err(Verdict::UpstreamDeleted);
+    }
+    let original = check("upstream", original, entry.upstream_created_at)?;
+    Ok((original, check("destination", copy, entry.downstream_created_at)?))
+}
