@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::board::{ConfiguredSource, Overview, SourceOverview};
-use super::metrics::Out;
+use super::metric_writer::Out;
+use super::overview::{ConfiguredSource, Overview, SourceOverview};
 use super::traffic::ClusterTrafficReport;
 use crate::status::bottleneck::Bottleneck;
 

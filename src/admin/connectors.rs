@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::board::{Overview, SourceOverview};
+use super::overview::{Overview, SourceOverview};
 use super::report::{ConditionReport, SourceReport, TopicReport, source_report};
 use crate::batch::TopicName;
 use crate::shard::snapshot::DestinationSnapshot;
@@ -157,8 +157,7 @@ fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::Deriver;
-    use super::super::fixture::{at, capture, condition, info, info_of, running, shard};
+    use super::super::fixture::{Deriver, at, capture, condition, info, info_of, running, shard};
     use super::*;
     use crate::status::Status;
 

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::board::{
-    ConfiguredSource, Daemon, FeedView, Overview, RoutedView, ShardView, SourceOverview,
-};
 use super::bottleneck::FullLink;
 use super::group::Share;
 use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
+use super::overview::{
+    ConfiguredSource, Daemon, FeedView, Overview, RoutedView, ShardView, SourceOverview,
+};
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
 use crate::batch::SourceKey;
@@ -415,9 +415,8 @@ fn severity(status: Status) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::Deriver;
     use super::super::fixture::{
-        at, capture, condition, feed, finding, info, info_of, running, shard,
+        Deriver, at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::ledger::Rates;
     use super::*;

@@ -14,7 +14,8 @@ use axum::routing::get;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::metrics::{Out, TextFormat, encode_usage, render};
+use super::metric_writer::Out;
+use super::metrics::{TextFormat, encode_usage, render};
 use super::routes::{answer, json};
 use super::server::start_routes;
 use super::{AdminServer, ProcessUsage, STUCK_AFTER};

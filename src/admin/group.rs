@@ -9,8 +9,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::board::{Overview, SourceOverview};
-use super::metrics::Out;
+use super::metric_writer::Out;
+use super::overview::{Overview, SourceOverview};
 use crate::status::group::{GroupStatus, Owned};
 
 /// The units of a shared source, as far as the group knows them.

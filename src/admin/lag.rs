@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::board::Overview;
-use super::metrics::Out;
+use super::metric_writer::Out;
+use super::overview::Overview;
 use crate::status::lag::LagFigures;
 
 /// The fields of a feed and of a source's totals.

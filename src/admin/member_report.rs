@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::board::{Overview, SourceOverview};
+use super::overview::{Overview, SourceOverview};
 use super::report::source_report_with;
 use crate::status::group::GroupStatus;
 use crate::status::member_report::{MemberReport, Part, combine, condition_with};

@@ -9,17 +9,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeGaugeValue, EncodeLabelSet, EncodeMetric, NoLabelSet, prometheus_text,
-    text,
-};
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text, text};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::board::{FeedView, Overview, ShardView, SourceOverview};
 use super::ledger::Totals;
+use super::metric_writer::{Family, Out};
+use super::overview::{FeedView, Overview, ShardView, SourceOverview};
 use super::process::ProcessUsage;
 use super::routed_metrics::encode_routed;
 use crate::shard::snapshot::ShardSnapshot;
@@ -34,9 +31,6 @@ const STATUSES: [Status; 6] = [
     Status::Stopped,
     Status::Error,
 ];
-
-/// The name, help text and accessor of a metric of `T`.
-pub(super) type Family<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 /// The exposition format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +101,7 @@ impl Collector for Exposition {
         super::bottleneck::encode(&self.view, &mut out)?;
         super::traffic::encode(&self.view.clusters, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
-        super::runtime::metrics::encode(&self.view, &mut out)?;
+        crate::admin::runtime::report::encode(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;
         super::group::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
@@ -275,72 +269,13 @@ pub(super) fn encode_usage(process: &ProcessUsage, out: &mut Out<'_>) -> fmt::Re
     Ok(())
 }
 
-/// Writes whole metric families.
-pub(super) struct Out<'a> {
-    pub encoder: DescriptorEncoder<'a>,
-}
-
-impl Out<'_> {
-    pub(super) fn gauge<V: EncodeGaugeValue>(
-        &mut self,
-        name: &str,
-        help: &str,
-        mut rows: impl Iterator<Item = (impl EncodeLabelSet, V)>,
-    ) -> fmt::Result {
-        let mut family = self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        rows.try_for_each(|(labels, value)| family.encode_family(&labels)?.encode_gauge(&value))
-    }
-
-    pub(super) fn counter(
-        &mut self,
-        name: &str,
-        help: &str,
-        mut rows: impl Iterator<Item = (impl EncodeLabelSet, u64)>,
-    ) -> fmt::Result {
-        let mut family = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        rows.try_for_each(|(labels, value)| {
-            ConstCounter::new(value).encode(family.encode_family(&labels)?)
-        })
-    }
-
-    /// Writes a histogram. Each row has labels, a sum, and a count per bucket with its upper bound.
-    pub(super) fn histogram<S: EncodeLabelSet>(
-        &mut self,
-        name: &str,
-        help: &str,
-        rows: impl Iterator<Item = (S, f64, Vec<(f64, u64)>)>,
-    ) -> fmt::Result {
-        let kind = MetricType::Histogram;
-        let mut family = self.encoder.encode_descriptor(name, help, None, kind)?;
-        for (labels, sum, buckets) in rows {
-            let count = buckets.iter().map(|(_, count)| count).sum();
-            let mut metric = family.encode_family(&labels)?;
-            metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn plain_counter(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
-        let metric = self.encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        ConstCounter::new(value).encode(metric)
-    }
-
-    pub(super) fn plain_gauge(
-        &mut self,
-        name: &str,
-        help: &str,
-        value: impl EncodeGaugeValue,
-    ) -> fmt::Result {
-        self.encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::fixture::Deriver;
-    use super::super::fixture::{at, condition, feed, finding, info, running, scrape, shard};
+    use super::super::fixture::{
+        Deriver, at, condition, feed, finding, info, running, scrape, shard,
+    };
     use super::*;
     use crate::admin::View;
 

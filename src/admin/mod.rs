@@ -6,14 +6,13 @@
 //! ```
 //!
 //! Owns the listening socket, the derived figures (rates, totals, histories) and the renderings.
-//! Every request reads the latest [`board::Overview`] or sends a command to the control thread, so
+//! Every request reads the latest [`overview::Overview`] or sends a command to the control thread, so
 //! a slow or hostile client cannot reach a shard. Connections, request size and time are bounded.
 
 // The admin thread owns the listener, reads clocks and reads /proc/self.
 #![allow(clippy::disallowed_methods)]
 
 mod abandon;
-pub(crate) mod board;
 mod bottleneck;
 mod connectors;
 mod console;
@@ -23,8 +22,10 @@ mod group;
 mod lag;
 mod ledger;
 pub(crate) mod member_report;
+mod metric_writer;
 mod metrics;
 mod offsets;
+pub(crate) mod overview;
 mod process;
 mod reloads;
 pub(crate) mod report;
@@ -36,19 +37,21 @@ mod runtime;
 mod server;
 pub(crate) mod snapshot_request;
 mod snapshots;
+pub(crate) mod status_cache;
 pub(crate) mod tls;
 mod traffic;
 
 pub use crate::compat::paths::admin::*;
-pub(crate) use board::Daemon;
-pub use board::{Board, FeedView, ShardView};
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
+pub(crate) use overview::Daemon;
+pub use overview::{FeedView, ShardView};
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};
 pub(crate) use server::start_with;
 pub use server::{AdminServer, start};
+pub use status_cache::Board;
 
 pub use crate::shard::snapshot::SourceFinding;
 

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::board::Overview;
-use super::metrics::Out;
+use super::metric_writer::Out;
+use super::overview::Overview;
 use super::report::rfc3339;
 use crate::status::offsets::{OffsetCounts, OffsetFigures};
 use crate::status::readiness::{Readiness, ReadinessStatus};

@@ -18,7 +18,7 @@ use axum::routing::{get, post};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::metrics::Out;
+use super::metric_writer::Out;
 use super::routes::{Body, COMMAND_TIMEOUT, Shared, json, refusal, refuse_body};
 use crate::status::reload::ReloadReport;
 

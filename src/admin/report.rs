@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::board::{FeedView, Overview, ShardView, SourceOverview};
 use super::bottleneck::BottleneckReport;
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
+use super::overview::{FeedView, Overview, ShardView, SourceOverview};
 use super::routed_report::{CaptureReport, RoutedReport};
 use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
@@ -476,9 +476,8 @@ mod tests {
     use serde_json::Value;
 
     use super::super::STATUS_SCHEMA;
-    use super::super::fixture::Deriver;
     use super::super::fixture::{
-        at, capture, condition, feed, finding, info, info_of, running, shard,
+        Deriver, at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::schema::violations;
     use super::*;

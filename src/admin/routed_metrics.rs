@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use super::board::{Overview, RoutedView};
-use super::metrics::{Family, Out};
+use super::metric_writer::{Family, Out};
+use super::overview::{Overview, RoutedView};
 use super::routed_report::unmatched;
 use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, Stages, Watch};
 use crate::status::files::FileStatus;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::board::RoutedView;
+use super::overview::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;

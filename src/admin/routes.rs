@@ -20,15 +20,14 @@ use axum::routing::{MethodRouter, get, post};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
-use super::STATUS_SCHEMA;
-use super::board::{Board, ConfiguredSource};
 use super::connectors::{connector, connectors, destinations};
-use super::console;
 use super::metrics::{Exposition, TextFormat};
+use super::overview::ConfiguredSource;
 use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
 use super::runtime::{self, Access, RuntimeApi};
-use super::{abandon, snapshot_request};
+use super::status_cache::Board;
+use super::{STATUS_SCHEMA, abandon, console, snapshot_request};
 use crate::config::{AdminToken, RouteTransform, value};
 use crate::shard::admin_command::{
     Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand, SnapshotCommand, SourceCommand,

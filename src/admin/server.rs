@@ -26,8 +26,8 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 
-use super::board::Board;
 use super::routes::{Shared, router};
+use super::status_cache::Board;
 use super::tls::Certificate;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};

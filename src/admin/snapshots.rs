@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::metrics::Out;
+use super::metric_writer::Out;
 use super::report::tenths;
 use crate::shard::snapshot::RoutedSnapshot;
 use crate::status::advice::{TO_DO, with_fix};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::ledger::RateWindow;
-use super::metrics::Out;
+use super::metric_writer::Out;
 use crate::status::traffic::{ClusterTraffic, TrafficByCluster};
 use crate::time::Millis;
 

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::remote::printable_json;
 use super::{Exit, report};
 use crate::config::Config;
 use crate::ops::dead_letters::{DeadLetterAction, DeadLetterRequest, Output};
@@ -92,7 +91,7 @@ impl DeadLetterCommand {
         };
         match request.perform(&mut config) {
             Ok(Output { text, json, exit }) => {
-                report::out(&if args.json { printable_json(&json) } else { text });
+                report::out(&if args.json { report::printable_json(&json) } else { text });
                 exit
             }
             Err((exit, message)) => report::fail(args.json, exit, &message),

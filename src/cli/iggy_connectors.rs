@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, value_parser};
 
-use super::Exit;
-use super::{default_config, report};
+use super::{Exit, report};
 use crate::config::iggy_connectors::{self, Validated};
 
 const FLAG: &str = "iggy-connectors";
@@ -30,7 +29,7 @@ pub(super) fn add_flag(program: Command) -> Command {
         command
             .mut_arg("config", |config| {
                 let help = config.get_help().map(ToString::to_string).unwrap_or_default();
-                config.required(false).help(format!("{help}; {}", default_config::HELP))
+                config.required(false).help(format!("{help}; {DEFAULT_CONFIG_HELP}"))
             })
             .arg(flag.value_parser(value_parser!(PathBuf)).conflicts_with_all(others))
     })
@@ -50,7 +49,7 @@ pub(super) fn parse(program: Command, arguments: &[OsString]) -> Result<ArgMatch
         return Ok(matches);
     } else {
         let missing = |text: String| clap::Error::raw(ErrorKind::MissingRequiredArgument, text);
-        default_config::find().map_err(missing)?
+        default_config().map_err(missing)?
     };
     let default = |it: Command| it.mut_arg("config", |it| it.default_value(path.as_os_str()));
     change_configured(program, &default).try_get_matches_from(arguments)
@@ -87,4 +86,23 @@ pub(super) fn convert(args: &ConvertArgs) -> Exit {
     report::out(&format!("\n{}", text.expose()));
     config.warnings.iter().for_each(|warning| report::complain(&format!("warning: {warning}")));
     config.refusals().map_or(Exit::Ok, |errors| report::fail_config(false, &errors))
+}
+
+/// In the order of the search. The second is the file of the Debian package.
+const DEFAULT_CONFIGS: [&str; 2] = ["tidegate.toml", "/etc/tidegate/tidegate.toml"];
+const DEFAULT_CONFIG_HELP: &str = "default: ./tidegate.toml, or else /etc/tidegate/tidegate.toml";
+
+/// A file that exists and cannot be read is chosen too, so that no other daemon is addressed.
+#[allow(clippy::disallowed_methods, reason = "looks for a file before any shard runs")]
+fn default_config() -> Result<&'static Path, String> {
+    let is_absent = |path: &Path| {
+        path.symlink_metadata().is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound)
+    };
+    DEFAULT_CONFIGS.into_iter().map(Path::new).find(|path| !is_absent(path)).ok_or_else(|| {
+        format!(
+            "there is neither ./{} nor {}; name the file with --config FILE, or write one with \
+             `tidegate config init --kind KIND`\n",
+            DEFAULT_CONFIGS[0], DEFAULT_CONFIGS[1]
+        )
+    })
 }

@@ -13,7 +13,6 @@ mod config_command;
 mod confirm;
 mod cutover;
 mod dead_letters;
-mod default_config;
 mod failback;
 mod gateway;
 mod iggy_connectors;

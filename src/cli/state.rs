@@ -5,9 +5,7 @@
 //! ask for confirmation; their logic is in [`crate::ops::state`] and [`crate::ops::rebuild`]. Only
 //! `rebuild` reads passwords and tokens, because it queries the clusters.
 
-mod control;
 pub mod rebuild;
-mod routed;
 
 use std::path::PathBuf;
 
@@ -15,20 +13,24 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 
-use self::control::ControlReport;
 use super::confirm::Terminal;
 use super::remote::{DaemonFlags, SourceHandle};
 use super::report;
 use crate::batch::TopicName;
-pub use crate::compat::paths::cli_state::*;
 use crate::ops::exit::{Exit, Stop};
 use crate::ops::state::forget::{Removed, Selection};
 use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
 use crate::ops::state::saved::{Location, SavedState};
 use crate::ops::state::{self, check_source, load};
 use crate::ops::text::{table, utc};
-use crate::statefile::StateFiles;
-use crate::statefile::inspect::{FeedReport, FileReport, SourceReport, report as merge};
+use crate::statefile::control::{ControlState, TopicPair};
+use crate::statefile::inspect::{
+    CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge,
+};
+use crate::statefile::routed::{Checkpoint, DeliveryCounters};
+use crate::statefile::{OpaqueState, SourceState, StateFiles};
+
+pub use crate::compat::paths::cli_state::*;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StateAction {
@@ -125,9 +127,9 @@ struct ShownSource {
     /// Why only the cache is shown.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    checkpoints: Vec<routed::CheckpointReport>,
+    checkpoints: Vec<CheckpointReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    snapshots: Vec<routed::SnapshotReport>,
+    snapshots: Vec<SnapshotReport>,
     #[serde(flatten)]
     control: ControlReport,
 }
@@ -156,8 +158,8 @@ pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
         },
         error: saved.require(&entries.source).err().map(|(_, why)| why),
         control: ControlReport::new(&state::control::current(files, &entries.source)),
-        checkpoints: routed::checkpoints(files, &entries.source),
-        snapshots: routed::snapshots(files, &entries.source),
+        checkpoints: checkpoints(files, &entries.source),
+        snapshots: snapshots(files, &entries.source),
         entries,
     });
     let merged = Shown { sources: sources.collect() };
@@ -198,9 +200,9 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
         };
         text.push_str(&line);
     }
-    text.push_str(&routed::slots_text(&source.captures));
-    text.push_str(&routed::snapshots_text(snapshots));
-    text.push_str(&routed::checkpoints_text(checkpoints));
+    text.push_str(&slots_text(&source.captures));
+    text.push_str(&snapshots_text(snapshots));
+    text.push_str(&checkpoints_text(checkpoints));
     let head = [
         "partition",
         "position",
@@ -357,4 +359,216 @@ fn export(args: &ExportArgs) -> Result<Exit, Stop> {
             .to_owned(),
     });
     Ok(Exit::Ok)
+}
+
+/// The starts and stops of one source.
+#[derive(Serialize)]
+struct ControlReport {
+    starts: Vec<StartReport>,
+    stops: Vec<StopReport>,
+}
+
+#[derive(Serialize)]
+struct Place {
+    upstream: TopicReport,
+    downstream: TopicReport,
+    partition: Option<u32>,
+}
+
+#[derive(Serialize)]
+struct StartReport {
+    #[serde(flatten)]
+    place: Place,
+    position: u64,
+    seen_at_us: u64,
+}
+
+#[derive(Serialize)]
+struct StopReport {
+    #[serde(flatten)]
+    place: Place,
+    reason: String,
+    detail: String,
+    position: u64,
+    since_us: u64,
+}
+
+impl ControlReport {
+    pub fn new(state: &ControlState) -> ControlReport {
+        let starts = state.starts.iter().flat_map(|(topic, start)| {
+            start.offsets.iter().map(|(partition, offset)| StartReport {
+                place: Place::new(topic, Some(*partition)),
+                position: *offset,
+                seen_at_us: start.seen_at,
+            })
+        });
+        let stops = state.stops.iter().map(|((topic, partition), stop)| StopReport {
+            place: Place::new(topic, *partition),
+            reason: stop.reason.clone(),
+            detail: stop.detail.clone(),
+            position: stop.position,
+            since_us: stop.since,
+        });
+        ControlReport { starts: starts.collect(), stops: stops.collect() }
+    }
+
+    /// One line for each start and each stop.
+    pub fn lines(&self) -> Vec<String> {
+        let starts = self.starts.iter().map(|StartReport { place, position, seen_at_us }| {
+            format!(
+                "{}: starts at offset {position}, first seen {}",
+                place.text(),
+                utc(*seen_at_us)
+            )
+        });
+        let stops =
+            self.stops.iter().map(|StopReport { place, reason, detail, since_us, .. }| {
+                format!(
+                    "{}: stopped with {reason} since {}: {detail}",
+                    place.text(),
+                    utc(*since_us)
+                )
+            });
+        starts.chain(stops).map(|line| line.replace(char::is_control, "?")).collect()
+    }
+}
+
+impl Place {
+    fn new((upstream, downstream): &TopicPair, partition: Option<u32>) -> Place {
+        let report = |name: &TopicName| TopicReport {
+            stream: name.stream.to_string(),
+            topic: name.topic.to_string(),
+        };
+        Place { upstream: report(upstream), downstream: report(downstream), partition }
+    }
+
+    fn text(&self) -> String {
+        let TopicReport { stream, topic } = &self.upstream;
+        let partition = self.partition.map(|it| format!(" partition {it}")).unwrap_or_default();
+        format!("{stream}/{topic}{partition}")
+    }
+}
+
+/// The newest entry of one kind of source.
+#[derive(Serialize)]
+pub struct CheckpointReport {
+    kind: String,
+    version: u16,
+    position: String,
+    /// The shard whose file holds the entry.
+    shard: u16,
+    epoch: u64,
+    sequence: u64,
+    clean_stop: bool,
+    counters: DeliveryCounters,
+}
+
+pub fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
+    let report = |(file, entry): (&SourceState, &OpaqueState)| CheckpointReport {
+        kind: entry.checkpoint.kind.clone(),
+        version: entry.checkpoint.version,
+        position: entry.checkpoint.display.clone(),
+        shard: file.shard,
+        epoch: entry.delivery.epoch,
+        sequence: entry.delivery.sequence,
+        clean_stop: entry.delivery.clean_stop,
+        counters: entry.delivery.counters,
+    };
+    files.newest_opaque(source).into_iter().map(report).collect()
+}
+
+pub fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {
+    let rows = checkpoints.iter().map(|it| {
+        let DeliveryCounters { messages, errors, resets, .. } = it.counters;
+        let [messages, errors, resets] = [messages, errors, resets].map(|n| n.to_string());
+        let stop = if it.clean_stop { "clean" } else { "open" }.to_owned();
+        vec![it.kind.clone(), it.position.clone(), messages, errors, resets, stop]
+    });
+    indented_table(&["kind", "position", "messages", "errors", "resets", "stop"], rows)
+}
+
+/// The snapshot of one table. Its keys are values of rows, and are not shown.
+#[derive(Serialize)]
+pub struct SnapshotReport {
+    slot: String,
+    schema: String,
+    table: String,
+    condition: Option<String>,
+    rows: u64,
+    done: bool,
+}
+
+pub fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
+    let mut reports = Vec::new();
+    for entry in files.newest_slots(source) {
+        let Checkpoint::Slot(slot, snapshots, _) = entry.checkpoint else { continue };
+        reports.extend(snapshots.tables.into_iter().map(|it| SnapshotReport {
+            slot: slot.slot.clone(),
+            rows: it.cursor.rows,
+            done: it.cursor.is_done(),
+            schema: it.schema,
+            table: it.name,
+            condition: it.condition,
+        }));
+    }
+    reports
+}
+
+pub fn snapshots_text(snapshots: &[SnapshotReport]) -> String {
+    let line = |SnapshotReport { slot, schema, table, condition, rows, done }: &SnapshotReport| {
+        let table = format!("{schema}.{table}");
+        let condition = condition.as_ref().map(|it| format!(" where {it:?}")).unwrap_or_default();
+        let stage = if *done { "done" } else { "unfinished" };
+        format!(
+            "  {slot}: the snapshot of {table:?}{condition} is {stage}, with {rows} rows sent\n"
+        )
+    };
+    snapshots.iter().map(line).collect()
+}
+
+/// A table of the slots, followed by the details that do not fit into a row.
+pub fn slots_text(captures: &[CaptureReport]) -> String {
+    let head = ["slot", "position", "timeline", "messages", "errors", "gaps", "stop", "database"];
+    let mut text = indented_table(&head, captures.iter().map(row));
+    text.extend(captures.iter().map(details));
+    text
+}
+
+fn row(capture: &CaptureReport) -> Vec<String> {
+    vec![
+        capture.slot.clone(),
+        capture.position.clone(),
+        capture.timeline.to_string(),
+        capture.counters.messages.to_string(),
+        capture.counters.errors.to_string(),
+        capture.counters.gaps.to_string(),
+        if capture.clean_stop { "clean" } else { "open" }.to_owned(),
+        format!("{}, system {}", capture.database, capture.system_id),
+    ]
+}
+
+fn details(capture: &CaptureReport) -> String {
+    let name = &capture.slot;
+    let mut text = String::new();
+    if let Some(next) = &capture.unfinished {
+        let (rows, xid, lsn) = (next.rows, next.xid, &next.final_lsn);
+        text.push_str(&format!(
+            "  {name}: {rows} rows of transaction {xid}, committed at {lsn}, are done\n"
+        ));
+    }
+    if let Some(at) = capture.last_abandon_at_us {
+        text.push_str(&format!("  {name}: a batch was last abandoned {}\n", utc(at)));
+    }
+    for table in &capture.routed {
+        let (schema, columns) = (&table.schema, table.columns.join(", "));
+        text.push_str(&format!("  {name}: {schema}.{} is routed by {columns}\n", table.table));
+    }
+    for gap in &capture.gaps {
+        let (first, last, found) = (&gap.first, &gap.last, utc(gap.found_at_us));
+        text.push_str(&format!(
+            "  {name}: gap of {} bytes of WAL, {first} to {last}, found {found}: {}\n",
+            gap.bytes, gap.why
+        ));
+    }
+    text
 }

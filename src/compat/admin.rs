@@ -4,14 +4,13 @@
 use std::sync::Arc;
 
 use super::config::{Plan, routed};
-use crate::admin::board::{ConfiguredSource, Daemon, Overview, RoutedView, SourceOverview};
+use crate::admin::overview::{ConfiguredSource, Daemon, Overview, RoutedView, SourceOverview};
 use crate::admin::{
     Board, Change, Exposition, FeedView, Liveness, ProcessUsage, Rates, Readiness, ShardView,
     SourceFinding, StatusReport, Totals, report,
 };
 use crate::batch::SourceKey;
-use crate::config::Capabilities;
-use crate::config::{CapturePlan, MirrorPlan};
+use crate::config::{Capabilities, CapturePlan, MirrorPlan};
 use crate::shard::snapshot::{CaptureSnapshot, Condition, ShardSnapshot};
 use crate::time::Now;
 

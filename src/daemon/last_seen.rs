@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::admin::board::{Overview, SourceOverview};
 use crate::admin::member_report::group_view;
+use crate::admin::overview::{Overview, SourceOverview};
 use crate::batch::SourceKey;
 use crate::config::MirrorPlan;
 use crate::statefile::FeedState;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::admin::board::Overview;
+use crate::admin::overview::Overview;
 use crate::status::Status;
 use crate::time::{Millis, Now};
 

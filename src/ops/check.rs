@@ -5,9 +5,10 @@
 //! databases.
 
 mod group;
-mod listeners;
 pub(crate) mod online;
 mod snapshot_order;
+
+use std::io::ErrorKind;
 
 use super::exit::Exit;
 use super::finding::{Class, Finding};
@@ -15,6 +16,8 @@ use super::route_mapping;
 use super::state::saved::{Location, SavedState};
 use super::statedir::{self, StateDirError};
 use crate::batch::FeedId;
+use crate::config::http::HttpPlan;
+use crate::config::http::listener::TlsFiles;
 use crate::config::{
     Abi, Assertion, Config, ConfigError, OnCorruptState, Partitions, RoutedPlan, SourcePlan,
 };
@@ -26,6 +29,7 @@ use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
 use crate::status::advice::{Advisor, Names};
 use crate::status::reason;
+use crate::workers::http::{bind, by_address, tls};
 use crate::workers::plugin::inspect;
 
 /// The result of a check.
@@ -94,7 +98,7 @@ fn offline(
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
     findings.extend(check_assertions(plan));
-    findings.extend(listeners::findings(plan, holder.is_some()));
+    findings.extend(listener_findings(plan, holder.is_some()));
     let dir = &plan.daemon.state_dir;
     if let Some(pid) = holder {
         let seen = format!("in use by process {pid}: a daemon runs on {}", dir.display());
@@ -298,4 +302,67 @@ fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
         Some((format!("payload {seen}, expected {expected}"), &messages[0].0))
     })?;
     Some(format!("{difference}; {}", explanation.why.join("; ")))
+}
+
+/// What would refuse a start, and what exposes a source. `running`: a daemon holds the state
+/// directory, and therefore the addresses.
+fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(admin(config));
+    for sources in by_address(config) {
+        let (key, listener) = (&sources[0].key, &sources[0].listener);
+        findings
+            .extend(listener.tls.as_ref().and_then(|it| unusable(it, &format!("sources.{key}"))));
+        if let Err(error) = bind(listener)
+            && !(running && error.kind() == ErrorKind::AddrInUse)
+        {
+            findings.push(Finding {
+                class: Class::Config,
+                subject: format!("sources.{key}.listen"),
+                seen: format!("cannot listen on {}: {error}", listener.address),
+                expected: "a free port on an address of this machine".to_owned(),
+                advice: "free that address or set another listen".to_owned(),
+            });
+        }
+        findings.extend(sources.iter().filter_map(|plan| exposure(plan)));
+    }
+    findings
+}
+
+fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
+    Some(Finding {
+        class: Class::Config,
+        subject: format!("{table}.tls"),
+        seen: tls::load(files).err()?,
+        expected: "a certificate chain and its private key, in PEM files".to_owned(),
+        advice: "correct cert_file and key_file, and let this user read them".to_owned(),
+    })
+}
+
+/// Off loopback, the admin interface has a token or a key.
+fn admin(config: &Config) -> Option<Finding> {
+    if let Some(files) = &config.admin_tls {
+        return unusable(files, "admin");
+    }
+    let listen = &config.admin.as_ref().filter(|it| !it.listen.is_local())?.listen;
+    let table = if config.is_translated() { "[http.tls]" } else { "[admin.tls]" };
+    Some(Finding {
+        class: Class::Warning,
+        subject: "admin.listen".to_owned(),
+        seen: format!("without TLS on {listen}, the token crosses the network in clear text"),
+        expected: "TLS on an address other than loopback".to_owned(),
+        advice: format!("set cert_file and key_file in {table}, or listen on loopback"),
+    })
+}
+
+fn exposure(plan: &HttpPlan) -> Option<Finding> {
+    let (key, seen) = match (&plan.token, &plan.signature) {
+        _ if plan.listener.address.is_loopback() || plan.path.is_none() => return None,
+        (None, None) => ("allow_unauthenticated", "anyone who reaches the port can send messages"),
+        (Some(_), _) if plan.listener.tls.is_none() => {
+            ("token", "without tls, the token crosses the network in clear text")
+        }
+        _ => return None,
+    };
+    let note = Finding::note(format!("sources.{}.{key}", plan.key), seen);
+    Some(Finding { class: Class::Warning, ..note })
 }

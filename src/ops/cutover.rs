@@ -13,22 +13,21 @@ mod destination;
 mod group;
 mod inventory;
 mod mirror;
-mod offsets;
-mod stops;
 mod summary;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use self::group::GroupMirror;
 use self::inventory::Survey;
-use self::mirror::Mirror;
-use self::offsets::Offsets;
-use self::summary::{Missing, Obstacle, Summary, few};
+use self::mirror::{LocalMirror, Mirror};
+use self::summary::{Missing, Obstacle, Offsets, Summary, few};
 use self::topics::Subject;
 use super::clusters::Connections;
 use super::exit::{Exit, Failure};
 use super::running_source::ConnectToDaemon;
+use super::state::shared_source::SharedSource;
 use super::verify::{self, Saved, Scope, Start};
 use super::{readiness, text};
 use crate::admin_client::AdminError;
@@ -65,7 +64,7 @@ pub(crate) struct CutoverRequest<'a> {
 /// Copies the topics of the request again, after they were cut over singly.
 pub(crate) fn undo(config: &Config, args: &CutoverRequest<'_>) -> Result<(), Failure> {
     verify::exact_mirror(config, &args.source).map_err(|why| (Exit::Usage, why))?;
-    topics::undo(args, &mut *mirror::open(config, args)?)
+    topics::undo(args, &mut *open_mirror(config, args)?)
 }
 
 /// Ends the mirror. A failure after the first step is part of the summary, which also says how
@@ -73,7 +72,7 @@ pub(crate) fn undo(config: &Config, args: &CutoverRequest<'_>) -> Result<(), Fai
 pub(crate) fn cut_over(config: &Config, args: &CutoverRequest<'_>) -> Result<Summary, Failure> {
     let usage = |why| (Exit::Usage, why);
     let source = verify::exact_mirror(config, &args.source).map_err(usage)?;
-    let mirror = mirror::open(config, args)?;
+    let mirror = open_mirror(config, args)?;
     let names = readiness::names(config, source).without(mirror.held_topics()?.cut_over());
     let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
@@ -330,7 +329,7 @@ impl Cutover<'_> {
         let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
         LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
         let copied: BTreeSet<_> = self.topics.iter().map(|topic| &topic.upstream).collect();
-        topics::keep_topics(&mut status, |name| {
+        mirror::keep_topics(&mut status, |name| {
             self.args.topic.is_empty() || copied.contains(name)
         });
         let seen_at = status["totals"]["lag_as_of"].as_str().map(str::to_owned);
@@ -349,8 +348,8 @@ impl Cutover<'_> {
                  end; the positions were last saved {saved_at}"
             ),
         });
-        self.summary.warnings.push(offsets::last_sync(&status));
-        self.summary.warnings.extend(offsets::last_readiness(&status));
+        self.summary.warnings.push(summary::last_sync(&status));
+        self.summary.warnings.extend(summary::last_readiness(&status));
         if self.args.rewind_groups {
             let why = "no group is rewound without upstream; set their offsets at the destination";
             self.summary.warnings.push(why.to_owned());
@@ -361,4 +360,20 @@ impl Cutover<'_> {
 
 fn peer(error: AdminError) -> Failure {
     (Exit::Peer, error.to_string())
+}
+
+/// Opens the source where its state is: in the etcd of its group, or on this machine.
+fn open_mirror<'a>(
+    config: &'a Config,
+    args: &'a CutoverRequest<'_>,
+) -> Result<Box<dyn Mirror + 'a>, Failure> {
+    if let Some(source) = SharedSource::open(config, &args.source)? {
+        return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
+    }
+    let mirror = LocalMirror::open(config, args)?;
+    if config.coordination.is_some() && mirror.has_daemon() {
+        let why = "the group has not started the source yet; see `tidegate status`, and try again";
+        return Err((Exit::Findings, why.to_owned()));
+    }
+    Ok(Box::new(mirror))
 }

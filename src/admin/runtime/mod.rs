@@ -3,7 +3,6 @@
 //! No route returns or changes a configuration, because a configuration holds secrets.
 
 mod host;
-pub(super) mod metrics;
 mod report;
 
 use std::sync::{Arc, Mutex, PoisonError};

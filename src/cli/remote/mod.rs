@@ -29,7 +29,6 @@ mod wait;
 use clap::Subcommand;
 
 pub(super) use self::handle::{DaemonFlags, SourceHandle};
-pub(super) use self::status::printable_json;
 pub use self::target::parse_admin_address;
 use super::{Exit, report};
 use crate::config::ConfigErrors;

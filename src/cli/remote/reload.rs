@@ -25,7 +25,9 @@ pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
     client.status(None)?;
     let (outcome, body) = client.reload()?;
     match &outcome.error {
-        _ if args.json => report::out(&super::status::json(&body, None)),
+        _ if args.json => {
+            report::out(&report::printable_json(&serde_json::from_slice(&body).unwrap_or_default()))
+        }
         Some(error) => report::complain(&format!("{}\nnothing was changed", lines(error))),
         None => report::out(&lines(&text(&outcome))),
     }

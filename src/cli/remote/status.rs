@@ -76,21 +76,12 @@ fn exit(status: &Report, sources: &[Source]) -> Exit {
 }
 
 /// The body of `/status` with the selected sources, and with the fields that we do not know.
-pub(super) fn json(body: &[u8], key: Option<&str>) -> String {
+fn json(body: &[u8], key: Option<&str>) -> String {
     let mut status: Value = serde_json::from_slice(body).unwrap_or_default();
     if let (Some(key), Some(Value::Array(sources))) = (key, status.get_mut("sources")) {
         sources.retain(|source| source["key"] == key);
     }
-    printable_json(&status)
-}
-
-/// JSON in which no character can command a terminal.
-pub(in crate::cli) fn printable_json(value: &Value) -> String {
-    let escape = |c: char| match crate::status::advice::is_unprintable(c) {
-        true => format!("\\u{:04x}", u32::from(c)),
-        false => c.to_string(),
-    };
-    value.to_string().chars().map(escape).collect()
+    report::printable_json(&status)
 }
 
 fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {

@@ -6,23 +6,17 @@
 //! configured as two clusters. [`access`] reads the user's grants, and [`rights`] compares them
 //! with what each source needs. [`selection`] expands the patterns of mirrors beforehand.
 
-mod access;
 mod alias;
 mod bbr;
-mod brief;
 mod database;
 pub(crate) mod dry_run;
 mod files;
 mod gateway;
-mod iggy_routed;
 mod inventory;
-mod mqtt;
-mod poller;
 mod rights;
 mod routed;
 mod selection;
 mod snapshots;
-mod standbys;
 mod validate;
 
 use std::collections::HashMap;
@@ -31,12 +25,16 @@ use std::sync::Arc;
 
 use self::inventory::{SavedPositions, Survey};
 use self::selection::Selected;
-use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan, SourcePlan};
+use crate::config::{
+    Config, DeliveryPlan, MirrorPlan, MqttPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
+};
 use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
+use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::Roster;
+use crate::ingest::source::SourceError;
 use crate::ops::clusters::Clusters;
 use crate::ops::finding::{Class, Finding};
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -45,6 +43,8 @@ use crate::statefile::guarded::GuardedTable;
 use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{CaptureState, FeedState, StateFiles};
+use crate::workers::mqtt;
+use crate::workers::poller::Client;
 
 /// Up to this many topics get the same note individually.
 const LISTED_TOPICS: usize = 3;
@@ -125,7 +125,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     findings.extend(bbr::findings(plan, &survey));
     findings.extend(rights::findings(plan, &selected, &survey));
     findings.extend(alias::findings(&expanded(plan, &selected), &survey));
-    brief::shorten(join_notes(findings))
+    shorten(join_notes(findings))
 }
 
 fn upstream_findings(
@@ -133,10 +133,10 @@ fn upstream_findings(
     survey: &Survey,
 ) -> Vec<Finding> {
     match source {
-        SourcePlan::Poller(plan) => Vec::from_iter(poller::finding(delivery, plan)),
-        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt::finding(delivery, plan)),
+        SourcePlan::Poller(plan) => Vec::from_iter(poller_finding(delivery, plan)),
+        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt_finding(delivery, plan)),
         SourcePlan::File(plan) => files::findings(delivery, plan),
-        SourcePlan::RoutedMirror(plan) => iggy_routed::findings(delivery, plan, survey),
+        SourcePlan::RoutedMirror(plan) => routed::upstream_cluster_findings(delivery, plan, survey),
         // The survey asks the databases, and the other kinds have no upstream to ask.
         SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => Vec::new(),
         SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => Vec::new(),
@@ -210,4 +210,88 @@ fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<(CaptureState, Ve
     let RoutedState { delivery, checkpoint } = routed_start(plan, files).ok()?.entry?;
     let Checkpoint::Slot(slot, _, guarded) = checkpoint else { return None };
     Some((delivery.with_slot(*slot), guarded))
+}
+
+/// Logs in to the broker of an MQTT source.
+fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan) -> Option<Finding> {
+    // The source's own id would disconnect a running daemon, and take its messages. A clean start
+    // would erase its session at a broker that derives the id from the user or the certificate.
+    let client_id = format!("{}-check", plan.client_id);
+    let plan = MqttPlan { client_id, ..plan.clone() };
+    let (reason, detail) = mqtt::probe(&plan).err()?;
+    Some(Finding {
+        class: Class::Peer,
+        subject: format!("sources.{}", delivery.key),
+        seen: format!("{}: {detail}", reason.code),
+        expected: format!("a broker that accepts the client {:?}", plan.client_id),
+        advice: "start the broker, or correct broker_url, protocol, tls or the login".to_owned(),
+    })
+}
+
+/// Asks the server of an Elasticsearch or InfluxDB source for its first row.
+fn poller_finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Finding> {
+    let mut client = Client::new(plan.clone());
+    let (class, seen, advice) = match probe(plan, |query| client.fetch(query)) {
+        Ok(true) => return None,
+        Ok(false) => {
+            let advice = "if the server has rows, correct the query and the name of the time field";
+            (Class::Note, "the query finds no row".to_owned(), advice)
+        }
+        Err(SourceError::Retry(reason, detail)) => {
+            let advice = "start the server, or correct url, ca_file, the credentials or the query";
+            (Class::Peer, format!("{}: {detail}", reason.code), advice)
+        }
+        Err(SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail)) => {
+            (Class::Other, format!("{}: {detail}", reason.code), "change the key that is named")
+        }
+    };
+    Some(Finding {
+        class,
+        subject: format!("sources.{}", delivery.key),
+        seen,
+        expected: "a reply with the first row".to_owned(),
+        advice: advice.to_owned(),
+    })
+}
+
+/// A source shows this many findings of one kind, and counts the others.
+const FINDINGS_PER_KIND: usize = 10;
+
+/// Keeps the report about a source with many topics short.
+/// The findings of one kind share their source, class, expectation and first words.
+fn shorten(findings: Vec<Finding>) -> Vec<Finding> {
+    let mut kept: Vec<Finding> = Vec::new();
+    // The count of each kind, and the place of the last one that is shown.
+    let mut kinds = HashMap::new();
+    for finding in findings {
+        let source = finding.subject.split(": ").next().unwrap_or_default().to_owned();
+        let words = finding.seen.split(' ').filter(|word| word.chars().all(char::is_alphabetic));
+        let words: String = words.take(3).collect();
+        let kind = (source, finding.class.as_str(), finding.expected.clone(), words);
+        let (count, last) = kinds.entry(kind).or_insert((0, 0));
+        *count += 1;
+        if *count <= FINDINGS_PER_KIND {
+            *last = kept.len();
+            kept.push(finding);
+        }
+    }
+    for (count, last) in kinds.into_values().filter(|(count, _)| *count > FINDINGS_PER_KIND) {
+        kept[last].subject += &format!(" and {} more topics", count - FINDINGS_PER_KIND);
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kind_is_counted_after_ten_and_hides_no_other() {
+        let full =
+            |n| Finding::note(format!("sources.a: s/{n}"), format!("partition {n} ends at 7"));
+        let other = Finding::note("sources.a: s/x", "does not exist");
+        let shown = shorten((0..1000).map(full).chain([other.clone()]).collect());
+        assert_eq!((shown.len(), shown.last()), (11, Some(&other)));
+        assert_eq!(shown[9].subject, "sources.a: s/9 and 990 more topics");
+    }
 }

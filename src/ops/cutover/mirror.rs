@@ -7,16 +7,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::group::GroupMirror;
-use super::topics::keep_topics;
 use super::{CutoverRequest, Failure};
-use crate::batch::Direction;
+use crate::batch::{Direction, TopicName};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
 use crate::control::held_topics;
 use crate::ops::exit::Exit;
 use crate::ops::running_source::RunningSource;
-use crate::ops::state::shared_source::SharedSource;
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::driver::files::{FileFaults, LockError};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
@@ -51,22 +48,7 @@ pub(super) trait Mirror {
     fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure>;
 }
 
-pub(super) fn open<'a>(
-    config: &'a Config,
-    args: &'a CutoverRequest<'_>,
-) -> Result<Box<dyn Mirror + 'a>, Failure> {
-    if let Some(source) = SharedSource::open(config, &args.source)? {
-        return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
-    }
-    let mirror = LocalMirror::open(config, args)?;
-    if config.coordination.is_some() && mirror.has_daemon() {
-        let why = "the group has not started the source yet; see `tidegate status`, and try again";
-        return Err((Exit::Findings, why.to_owned()));
-    }
-    Ok(Box::new(mirror))
-}
-
-struct LocalMirror<'a> {
+pub(super) struct LocalMirror<'a> {
     config: &'a Config,
     key: &'a str,
     faults: FileFaults,
@@ -76,7 +58,10 @@ struct LocalMirror<'a> {
 }
 
 impl<'a> LocalMirror<'a> {
-    fn open(config: &'a Config, args: &'a CutoverRequest<'_>) -> Result<LocalMirror<'a>, Failure> {
+    pub fn open(
+        config: &'a Config,
+        args: &'a CutoverRequest<'_>,
+    ) -> Result<LocalMirror<'a>, Failure> {
         let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
         let state = |error: StateDirError| (Exit::State, error.to_string());
         let connect = || {
@@ -193,4 +178,15 @@ fn is_at_rest(source: &Value) -> bool {
         // A position at which nothing was acked may never be saved.
         is_stopped && (feed["durable_position"] == feed["position"] || feed["messages"] == 0)
     })
+}
+
+/// Leaves the feeds and findings of other topics out of a source's object in `/status`.
+pub(super) fn keep_topics(source: &mut Value, is_kept: impl Fn(&TopicName) -> bool) {
+    for (list, field) in [("feeds", "upstream"), ("findings", "topic")] {
+        let Some(Value::Array(parts)) = source.get_mut(list) else { continue };
+        parts.retain(|part| {
+            let name = part[field]["stream"].as_str().zip(part[field]["topic"].as_str());
+            name.is_none_or(|(stream, topic)| is_kept(&TopicName::new(stream, topic)))
+        });
+    }
 }

@@ -1,16 +1,17 @@
 //! What a cutover has found and done, as text and as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 use super::Failure;
 use super::inventory::Survey;
-use super::offsets::Offsets;
-use super::stops::Stops;
 use crate::batch::TopicName;
+use crate::config::TopicPlan;
+use crate::control::offsets::Report;
 use crate::ops::exit::Exit;
 use crate::ops::verify::outcome::{Verified, topic_json};
+use crate::statefile::control::ControlState;
 use crate::status::readiness::{Readiness, kind};
 
 /// The most names in one line.
@@ -231,5 +232,108 @@ impl Summary {
             "marked_topics": self.marked,
             "failure": self.failure.as_ref().map(|(_, why)| why),
         })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Offsets(pub Report);
+
+impl Offsets {
+    /// The groups that are still in use upstream, and so may move on after the sync.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.0.groups.iter().filter(|it| it.is_in_use).map(|group| {
+            let name = group.name();
+            format!("{name} still has members upstream, and will repeat what they read from now on")
+        })
+    }
+
+    pub fn text(&self) -> String {
+        format!("{} of {} consumer groups", self.0.counts().synced, self.0.groups.len())
+    }
+
+    /// The groups that were moved back.
+    pub fn rewound(&self) -> impl Iterator<Item = String> {
+        let groups = self.0.groups.iter().filter(|it| it.moves.iter().any(|it| it.to < it.from));
+        groups.map(ToString::to_string)
+    }
+
+    pub fn json(&self) -> Value {
+        let counts = self.0.counts();
+        json!({
+            "groups_synced": counts.synced,
+            "groups_behind": counts.behind,
+            "groups_active": counts.active,
+            "groups_ahead": counts.ahead,
+            "groups_failed": counts.failed,
+            "groups": self.0.groups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "problems": self.0.problems,
+        })
+    }
+}
+
+/// What a daemon's status tells about the offsets once upstream is gone.
+pub(super) fn last_sync(source: &Value) -> String {
+    let when = match source["consumer_offsets"]["last_round"].as_str() {
+        Some(time) => format!("were last synced at {time}"),
+        None => "were never synced, or not since the daemon's last start".to_owned(),
+    };
+    format!("consumer offsets {when}; consumers will repeat what they have read since")
+}
+
+/// The daemon's last readiness report, which cannot be renewed once upstream is gone.
+pub(super) fn last_readiness(source: &Value) -> Vec<String> {
+    let report = &source["readiness"];
+    let Some(at) = report["checked_at"].as_str() else {
+        return vec!["users, permissions and groups that are ahead cannot be compared".to_owned()];
+    };
+    let lists = ["obstacles", "warnings"].into_iter().filter_map(|it| report[it].as_array());
+    // These two only repeat that upstream is gone.
+    let is_news = |it: &&Value| it["kind"] != kind::OFFSETS && it["kind"] != kind::CHECK_FAILED;
+    let details = lists.flatten().filter(is_news).filter_map(|it| it["detail"].as_str());
+    details.map(|detail| format!("as of {at}, {detail}")).collect()
+}
+
+/// The reason and the detail, by upstream topic and partition.
+#[derive(Debug, Default)]
+pub(super) struct Stops(BTreeMap<(TopicName, Option<u32>), (String, String)>);
+
+impl Stops {
+    /// Adds the saved stops of these topics.
+    pub fn add_saved(&mut self, control: ControlState, topics: &BTreeSet<TopicPlan>) {
+        for (((upstream, downstream), partition), stop) in control.stops {
+            let topic = TopicPlan { upstream, downstream };
+            if topics.contains(&topic) {
+                self.0.insert((topic.upstream, partition), (stop.reason, stop.detail));
+            }
+        }
+    }
+
+    /// Adds those of a source's object in a daemon's status, which shows unsaved ones too.
+    pub fn add_shown(&mut self, source: &Value) {
+        for (list, name) in [("feeds", "upstream"), ("findings", "topic")] {
+            let all = source[list].as_array().into_iter().flatten();
+            self.0.extend(all.filter(|it| it["status"] == "Error").filter_map(|it| {
+                let topic =
+                    TopicName::new(it[name]["stream"].as_str()?, it[name]["topic"].as_str()?);
+                let partition = it["partition"].as_u64().and_then(|id| u32::try_from(id).ok());
+                let text = |key: &str| it[key].as_str().unwrap_or_default().to_owned();
+                Some(((topic, partition), (text("reason"), text("detail"))))
+            }));
+        }
+    }
+
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|((topic, partition), (reason, detail))| {
+            let partition = partition.map(|id| format!(" partition {id}")).unwrap_or_default();
+            format!("{topic}{partition}: {reason}: {detail}")
+        })
+    }
+
+    pub fn json(&self) -> Value {
+        let each = self.0.iter().map(|((topic, partition), (reason, detail))| {
+            let topic = topic_json(topic);
+            json!({"upstream": topic, "partition": partition, "reason": reason, "detail": detail})
+        });
+        each.collect()
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::mirror::Mirror;
+use super::mirror::{Mirror, keep_topics};
 use super::summary::few;
 use super::{CutoverRequest, Failure};
 use crate::batch::{Direction, TopicName};
@@ -115,17 +115,6 @@ pub(super) fn undo(args: &CutoverRequest<'_>, mirror: &mut dyn Mirror) -> Result
     held.0.retain(|name, _| !args.topic.contains(&name.to_string()));
     mirror.hold_topics(&held)?;
     Ok(())
-}
-
-/// Leaves the feeds and findings of other topics out of a source's object in `/status`.
-pub(super) fn keep_topics(source: &mut Value, is_kept: impl Fn(&TopicName) -> bool) {
-    for (list, field) in [("feeds", "upstream"), ("findings", "topic")] {
-        let Some(Value::Array(parts)) = source.get_mut(list) else { continue };
-        parts.retain(|part| {
-            let name = part[field]["stream"].as_str().zip(part[field]["topic"].as_str());
-            name.is_none_or(|(stream, topic)| is_kept(&TopicName::new(stream, topic)))
-        });
-    }
 }
 
 /// Some topics of a source, as if they were all of it.

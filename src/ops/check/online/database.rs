@@ -5,10 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, Tables};
+use crate::config::postgres::TargetSession;
+use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, PostgresPlan, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::Membership;
-use crate::ingest::postgres_cdc::setup::failover::of_connection;
+use crate::ingest::postgres_cdc::setup::failover::{self, Host, Node, of_connection};
 use crate::ingest::postgres_cdc::setup::{
     Ask, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
@@ -80,7 +81,7 @@ pub(super) async fn ask(
         && failover
         && findings.iter().all(|it| it.code != "failover_version")
     {
-        findings.extend(super::standbys::ask(&plan, &resolver).await);
+        findings.extend(crate::ops::check::online::database::ask_standbys(&plan, &resolver).await);
     }
     database
 }
@@ -258,4 +259,31 @@ impl Sessions {
             link.close().await;
         }
     }
+}
+
+/// Asks every host of a capture with a failover slot whether it is ready for a promotion.
+async fn ask_standbys(plan: &CapturePlan, resolver: &Rc<Resolver>) -> Vec<Finding> {
+    let mut hosts = Vec::new();
+    for (index, host) in plan.postgres.hosts.iter().enumerate() {
+        let only = PostgresPlan {
+            hosts: vec![host.clone()],
+            host_passwords: vec![plan.postgres.host_passwords.get(index).cloned().flatten()],
+            target: TargetSession::Any,
+            ..PostgresPlan::clone(&plan.postgres)
+        };
+        let node = ask_host(only, &plan.slot, resolver.clone()).await;
+        hosts.push(Host { address: host.to_string(), node });
+    }
+    failover::review(&plan.slot, &hosts)
+}
+
+async fn ask_host(plan: PostgresPlan, slot: &str, resolver: Rc<Resolver>) -> Result<Node, String> {
+    let link = PgLink::connect(Arc::new(plan), false, resolver).await;
+    let mut link = link.map_err(|cause| cause.to_string())?;
+    let result = match Node::sql(slot, link.server().version_num) {
+        Ok(sql) => answer(&mut link, PgCommand::Query(sql)).await,
+        Err(why) => Err(why),
+    };
+    link.close().await;
+    Node::read(&result?.map_err(|error| error.to_string())?)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::inventory::{Look, SavedPositions, Survey};
+use super::inventory::{Look, SavedPositions, Survey, by_topic};
 use super::selection::Selected;
 use super::{expanded, saved_of, validate};
 use crate::admin_client::{AdminClient, AdminError, try_side_by_side};
@@ -85,7 +85,7 @@ pub(crate) async fn ask(
     let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
     let control = files.control(&plan.key).without_superseded(&saved);
     let mut preview = Preview::new(plan, &options, &saved, &control);
-    let by_topic = validate::by_topic(&saved);
+    let by_topic = by_topic(&saved);
     let facts = Facts { plan, survey: &survey, control: &control, running };
     let mut topics = Vec::new();
     for name in &plan.topics {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::LISTED_TOPICS;
-use super::inventory::{Answers, Log, Look, Survey, log_at};
+use super::inventory::{Answers, Log, Look, Survey, by_topic, log_at};
 use crate::batch::TopicName;
 use crate::config::{
     MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
@@ -152,15 +152,6 @@ pub(super) fn source(
             findings.push(Finding::note(subject, seen));
         }
     }
-}
-
-/// The entries by upstream and destination topic.
-pub(super) fn by_topic(saved: &[FeedState]) -> BTreeMap<(&TopicName, &TopicName), Vec<&FeedState>> {
-    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for feed in saved {
-        all.entry((&feed.upstream, &feed.downstream)).or_default().push(feed);
-    }
-    all
 }
 
 /// Checks one topic, whose positions are `entries`.

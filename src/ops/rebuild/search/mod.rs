@@ -19,15 +19,12 @@ pub mod matching;
 mod refusal;
 pub(crate) mod reverse;
 pub mod sift;
-mod step;
-mod tail;
 
 use self::fork::Fork;
 use self::matching::{Matcher, Place};
+use self::refusal::Refusal;
 pub use self::refusal::Refusal;
 use self::sift::Sift;
-pub use self::step::{ReadRequest, Side, Step, Verdict};
-use self::tail::Tail;
 use crate::batch::{Fingerprint, OffsetMap, target};
 pub use crate::compat::paths::shard_rebuild::*;
 use crate::iggy_wire::{PollFrom, Polled, Record, RecordError, ServerError, Verify};
@@ -580,6 +577,123 @@ impl Search {
 /// Where a partition ends, from a poll of its last message.
 pub fn end_of(polled: &Polled) -> Result<u64, RecordError> {
     polled.scan(Verify::FramingOnly).map(|records| end_of_last_poll(polled, &records))
+}
+
+/// Which cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// Where messages were copied from.
+    Upstream,
+    /// Where they were copied to.
+    Destination,
+}
+
+/// A poll of the partition on one side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadRequest {
+    /// Which side.
+    pub side: Side,
+    /// Where to start.
+    pub from: PollFrom,
+    /// How many messages.
+    pub count: u32,
+    /// Largest reply, bytes.
+    pub limit: u64,
+}
+
+/// What to do next.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// Send this poll.
+    Ask(ReadRequest),
+    /// Send this poll after a pause, on a new connection.
+    AskAgain(ReadRequest),
+    /// Finished.
+    Done(Verdict),
+}
+
+/// The result of the search.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Verdict {
+    /// The destination holds no message and never did.
+    Empty,
+    /// The destination's last messages occur at exactly one place upstream.
+    Found {
+        /// Where the destination ends.
+        end: u64,
+        /// The place.
+        place: Place,
+        /// Messages of the tail.
+        tail: u64,
+        /// The destination's last message.
+        last: Fingerprint,
+    },
+    /// The operator's position, checked against the end offsets of both logs.
+    Accepted {
+        /// Where the destination ends.
+        end: u64,
+        /// Next upstream offset to copy.
+        position: u64,
+        /// The upstream offset up to which the destination holds the copy, if that could be seen.
+        agreed: Option<u64>,
+    },
+    /// No position can be derived from the two logs.
+    Refused(Refusal),
+}
+
+#[derive(Debug, Default)]
+struct Tail {
+    /// Offsets and fingerprints, ascending.
+    messages: Vec<(u64, Fingerprint)>,
+    /// The consecutive messages that were read of the current stretch.
+    stretch: Vec<(u64, Fingerprint)>,
+    stretch_end: u64,
+}
+
+impl Tail {
+    pub fn messages(&self) -> &[(u64, Fingerprint)] {
+        &self.messages
+    }
+
+    /// The next stretch ends at `end`. Returns the offset to read from.
+    pub fn begin_stretch(&mut self, end: u64) -> u64 {
+        self.stretch_end = end;
+        end.saturating_sub(TAIL_MESSAGES - self.messages.len() as u64)
+    }
+
+    /// Takes the reply to a poll at `from`. Returns the next offset, unless nothing was of use.
+    pub fn read(&mut self, from: u64, records: &[Record]) -> Option<u64> {
+        let mut next = from;
+        for message in records.iter().flat_map(Record::messages) {
+            if (next..self.stretch_end).contains(&message.offset) {
+                if message.offset > next {
+                    self.stretch.clear();
+                }
+                self.stretch.push((message.offset, fingerprint(&message)));
+                next = message.offset + 1;
+            }
+        }
+        if next == self.stretch_end {
+            self.messages.splice(..0, self.stretch.drain(..));
+        }
+        (next > from).then_some(next)
+    }
+
+    pub fn is_reading(&self) -> bool {
+        !self.stretch.is_empty()
+    }
+
+    /// The first offset, if the tail is short and there may be messages below it.
+    pub fn wants_below(&self) -> Option<u64> {
+        let (first, _) = *self.messages.first()?;
+        (first > 0 && (self.messages.len() as u64) < TAIL_MESSAGES).then_some(first)
+    }
+
+    /// How many messages follow the last hole.
+    pub fn unbroken(&self) -> u64 {
+        let last = self.messages.chunk_by(|one, next| one.0 + 1 == next.0).next_back();
+        last.map_or(0, |stretch| stretch.len() as u64)
+    }
 }
 
 #[cfg(test)]
