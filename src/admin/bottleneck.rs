@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::overview::{ConfiguredSource, Overview, SourceOverview};
 use super::traffic::ClusterTrafficReport;
 use crate::status::bottleneck::Bottleneck;
@@ -64,7 +64,7 @@ impl FullLink {
     }
 }
 
-pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     let rows = view.sources.iter().filter(|it| it.info.is_mirror()).flat_map(|source| {
         Bottleneck::REASONS.map(|reason| {
             let is = source.bottleneck.map(Bottleneck::reason) == Some(reason);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::overview::{Overview, SourceOverview};
-use super::report::{ConditionReport, SourceReport, TopicReport, source_report};
+use super::report::{ConditionReport, SourceStatusReport, TopicNameReport, source_report};
 use crate::batch::TopicName;
 use crate::shard::snapshot::DestinationSnapshot;
 
@@ -28,7 +28,7 @@ pub(super) struct ConnectorReport {
 /// One row of `/connectors/{key}/destinations`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-pub(super) enum DestinationReport {
+pub(super) enum ConnectorDestination {
     Mirror(MirrorDestination),
     Routed(RoutedDestination),
 }
@@ -37,7 +37,7 @@ pub(super) enum DestinationReport {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct MirrorDestination {
     #[serde(flatten)]
-    topic: TopicReport,
+    topic: TopicNameReport,
     partitions: usize,
     messages: u64,
     bytes: u64,
@@ -49,7 +49,7 @@ pub(super) struct MirrorDestination {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct RoutedDestination {
     #[serde(flatten)]
-    topic: TopicReport,
+    topic: TopicNameReport,
     state: &'static str,
     breaker: &'static str,
     partitions: Option<u32>,
@@ -72,12 +72,12 @@ pub(super) fn connectors(view: &Overview) -> Vec<ConnectorReport> {
 }
 
 /// One source in full; `None` if there is none of that key.
-pub(super) fn connector(view: &Overview, key: &str) -> Option<SourceReport> {
+pub(super) fn connector(view: &Overview, key: &str) -> Option<SourceStatusReport> {
     find(view, key).map(source_report)
 }
 
 /// The destinations of a source; `None` if there is no such source.
-pub(super) fn destinations(view: &Overview, key: &str) -> Option<Vec<DestinationReport>> {
+pub(super) fn destinations(view: &Overview, key: &str) -> Option<Vec<ConnectorDestination>> {
     find(view, key).map(destination_rows)
 }
 
@@ -101,10 +101,10 @@ fn connector_row(source: &SourceOverview) -> ConnectorReport {
     }
 }
 
-fn destination_rows(source: &SourceOverview) -> Vec<DestinationReport> {
+fn destination_rows(source: &SourceOverview) -> Vec<ConnectorDestination> {
     let routed = source.routed.iter().flat_map(|feed| &feed.snapshot.destinations);
-    let routed = routed.map(|shown| DestinationReport::Routed(shown.into()));
-    let mirrored = mirror_rows(source).into_iter().map(DestinationReport::Mirror);
+    let routed = routed.map(|shown| ConnectorDestination::Routed(shown.into()));
+    let mirrored = mirror_rows(source).into_iter().map(ConnectorDestination::Mirror);
     mirrored.chain(routed).collect()
 }
 
@@ -157,15 +157,17 @@ fn mirror_rows(source: &SourceOverview) -> Vec<MirrorDestination> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Deriver, at, capture, condition, info, info_of, running, shard};
+    use super::super::fixture::{
+        TestAggregator, at, capture, condition, info, info_of, running, shard,
+    };
     use super::*;
     use crate::status::Status;
 
     #[test]
     fn a_source_is_listed_with_the_topics_it_writes_to() {
-        let mut deriver = Deriver::new(info(1, &["orders", "audit"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders", "audit"]));
         let feeds = vec![running("orders", 0, 7), running("orders", 1, 5)];
-        let view = Overview::from(&deriver.derive(at(1), vec![shard(0, 1, feeds)], Vec::new()));
+        let view = Overview::from(&aggregator.derive(at(1), vec![shard(0, 1, feeds)], Vec::new()));
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!((&rows[0]["key"], &rows[0]["messages"]), (&"orders".into(), &12.into()));
         assert_eq!((&rows[0]["destinations"], &rows[1]["destinations"]), (&1.into(), &0.into()));
@@ -178,10 +180,10 @@ mod tests {
     }
     #[test]
     fn a_capture_lists_its_destinations_with_what_keeps_them() {
-        let mut deriver = Deriver::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
         let mut snapshot = shard(0, 1, Vec::new());
         snapshot.captures = vec![capture("shop", condition(Status::Running, "", 1))];
-        let view = Overview::from(&deriver.derive(at(1), vec![snapshot], Vec::new()));
+        let view = Overview::from(&aggregator.derive(at(1), vec![snapshot], Vec::new()));
         let rows = serde_json::to_value(connectors(&view)).unwrap();
         assert_eq!(
             (&rows[0]["kind"], &rows[0]["type"]),

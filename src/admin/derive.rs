@@ -1,4 +1,4 @@
-//! Derives an [`Overview`] from the status of the shards: the pure half of the board.
+//! Derives an [`Overview`] from the status of the shards: the pure half of the status cache.
 //!
 //! It reduces the feeds and findings of a source to one condition, and keeps the memory that
 //! totals, rates and histories need. A source that is not configured is listed after the others.
@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::bottleneck::FullLink;
 use super::group::Share;
-use super::ledger::{FeedKey, History, Peak, RateWindow, StreamMemory, Totals, Waiting};
+use super::ledger::{FeedKey, Peak, RateWindow, StatusHistory, StreamMemory, Totals, Waiting};
 use super::overview::{
-    ConfiguredSource, Daemon, FeedView, Overview, RoutedView, ShardView, SourceOverview,
+    ConfiguredSource, DaemonFacts, FeedView, Overview, RoutedView, ShardView, SourceOverview,
 };
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
@@ -30,8 +30,8 @@ const SOURCE_HISTORY: usize = 32;
 
 /// Turns snapshots into views, and keeps the history that rates and totals need.
 #[derive(Debug)]
-pub(super) struct Deriver {
-    info: Arc<Daemon>,
+pub(super) struct Aggregator {
+    info: Arc<DaemonFacts>,
     shards: BTreeMap<u16, ShardMemory>,
     sources: HashMap<SourceKey, SourceMemory>,
     /// One small entry per partition ever seen, so that a feed that restarts under another id
@@ -56,7 +56,7 @@ struct ShardMemory {
 #[derive(Debug)]
 struct SourceMemory {
     totals: Totals,
-    history: History,
+    history: StatusHistory,
 }
 
 #[derive(Debug, Default)]
@@ -74,12 +74,12 @@ struct FeedMemory {
     is_here: Option<bool>,
     high: Totals,
     rates: RateWindow,
-    history: History,
+    history: StatusHistory,
 }
 
-impl Deriver {
-    pub(super) fn new(info: Daemon) -> Deriver {
-        Deriver {
+impl Aggregator {
+    pub(super) fn new(info: DaemonFacts) -> Aggregator {
+        Aggregator {
             info: Arc::new(info),
             shards: BTreeMap::new(),
             sources: HashMap::new(),
@@ -174,7 +174,7 @@ impl Deriver {
     }
 
     /// Forgets the sources that `info` lacks.
-    pub(super) fn reconfigure(&mut self, info: Daemon) {
+    pub(super) fn reconfigure(&mut self, info: DaemonFacts) {
         let kept: BTreeSet<&SourceKey> = info.sources.iter().map(|source| &source.key).collect();
         self.sources.retain(|source, _| kept.contains(source));
         self.routed.retain(|source, _| kept.contains(source));
@@ -278,7 +278,7 @@ impl Deriver {
 
 impl SourceMemory {
     fn new() -> SourceMemory {
-        SourceMemory { totals: Totals::default(), history: History::new(SOURCE_HISTORY) }
+        SourceMemory { totals: Totals::default(), history: StatusHistory::new(SOURCE_HISTORY) }
     }
 
     /// The start of a source's condition. It does not change while different feeds pass through the
@@ -301,7 +301,7 @@ impl FeedMemory {
             is_here: None,
             high: Totals::default(),
             rates: RateWindow::default(),
-            history: History::new(FEED_HISTORY),
+            history: StatusHistory::new(FEED_HISTORY),
         }
     }
 }
@@ -416,7 +416,7 @@ fn severity(status: Status) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::super::fixture::{
-        Deriver, at, capture, condition, feed, finding, info, info_of, running, shard,
+        TestAggregator, at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::ledger::Rates;
     use super::*;
@@ -428,8 +428,8 @@ mod tests {
 
     #[test]
     fn a_source_without_feeds_is_starting_not_running() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
-        let view = deriver.derive(at(0), Vec::new(), Vec::new());
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let view = aggregator.derive(at(0), Vec::new(), Vec::new());
         let source = source_of(&view);
         assert_eq!(source.condition.status, Status::Starting);
         assert_eq!(source.condition.reason, "discovering");
@@ -438,7 +438,7 @@ mod tests {
 
     #[test]
     fn the_worst_part_names_the_source_and_the_longest_standing_wins() {
-        let mut deriver = Deriver::new(info(2, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(2, &["orders"]));
         let bad = |partition, since| {
             feed("orders", partition, condition(Status::Error, "diverged", since))
         };
@@ -446,7 +446,7 @@ mod tests {
         let waiting = feed("orders", 3, condition(Status::Degraded, "waiting_upstream", 2));
         let second = shard(1, 1, vec![waiting]);
         let findings = vec![finding("orders", Some("audit"), "missing_upstream")];
-        let view = deriver.derive(at(10), vec![first, second], findings);
+        let view = aggregator.derive(at(10), vec![first, second], findings);
         let source = source_of(&view);
         assert_eq!((source.condition.status, source.condition.reason), (Status::Error, "diverged"));
         assert_eq!(source.subject, "orders/events partition 1");
@@ -463,18 +463,18 @@ mod tests {
             (feed.knows_end, feed.upstream_end, feed.lag_messages) = (false, 0, 0);
             feed
         };
-        let mut deriver = Deriver::new(info(1, &["orders"]));
-        let view = deriver.derive(at(10), vec![shard(0, 1, vec![unheard(0)])], Vec::new());
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let view = aggregator.derive(at(10), vec![shard(0, 1, vec![unheard(0)])], Vec::new());
         assert_eq!(source_of(&view).lag_messages(), None, "not 0, as if it were caught up");
         let feeds = vec![unheard(0), running("orders", 1, 0)];
-        let view = deriver.derive(at(11), vec![shard(0, 2, feeds)], Vec::new());
+        let view = aggregator.derive(at(11), vec![shard(0, 2, feeds)], Vec::new());
         assert_eq!(source_of(&view).lag_messages(), Some(100));
     }
 
     #[test]
     fn a_lag_is_as_old_as_its_oldest_part_and_undated_while_a_part_is_missing() {
         let as_of = |topics, times: [Option<u64>; 2]| {
-            let mut daemon = Daemon::from(&info(2, &["orders"]));
+            let mut daemon = DaemonFacts::from(&info(2, &["orders"]));
             daemon.sources[0].topics = topics;
             let statuses = [0, 1].map(|n: u16| {
                 let mut status =
@@ -482,7 +482,8 @@ mod tests {
                 status.lag_times.add("orders".into(), times[usize::from(n)]);
                 status
             });
-            super::Deriver::new(daemon).derive(at(1), statuses.into(), vec![]).sources[0].lag_as_of
+            Aggregator::new(daemon).derive(at(1), statuses.into(), vec![]).sources[0]
+                .lag_as_of
         };
         assert_eq!(as_of(1, [Some(7), Some(5)]), Some(5));
         assert_eq!(as_of(1, [None, Some(5)]), None);
@@ -495,8 +496,9 @@ mod tests {
             let feed = running("orders", 0, 0);
             let mut status = ShardStatus::from(shard(0, 1, vec![feed.clone()]));
             status.lags.insert(feed.id, LagFigures::CAUGHT_UP);
-            let mut deriver = super::Deriver::new(Daemon::from(&info(1, &["orders"])));
-            let view = deriver.derive(at(1), vec![status], vec![finding("orders", topic, reason)]);
+            let mut aggregator = Aggregator::new(DaemonFacts::from(&info(1, &["orders"])));
+            let view =
+                aggregator.derive(at(1), vec![status], vec![finding("orders", topic, reason)]);
             view.sources[0].lag == LagFigures::CAUGHT_UP
         };
         assert!(is_zero(Some("events"), "create_refused") && is_zero(None, "not_accepted"));
@@ -505,17 +507,17 @@ mod tests {
 
     #[test]
     fn a_finding_alone_keeps_a_source_from_running() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let feeds = vec![running("orders", 0, 1)];
         let findings = vec![finding("orders", Some("audit"), "missing_upstream")];
-        let view = deriver.derive(at(3), vec![shard(0, 1, feeds)], findings);
+        let view = aggregator.derive(at(3), vec![shard(0, 1, feeds)], findings);
         assert_eq!(source_of(&view).condition.status, Status::Degraded);
         assert_eq!(source_of(&view).subject, "orders/audit");
     }
 
     #[test]
     fn feeds_taking_turns_in_an_outage_do_not_restart_its_clock() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let down = |p, since| feed("orders", p, condition(Status::Degraded, "unreachable", since));
         let mut since = Vec::new();
         for (second, feeds) in [
@@ -530,7 +532,7 @@ mod tests {
                 ],
             ),
         ] {
-            let view = deriver.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
+            let view = aggregator.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
             let condition = &source_of(&view).condition;
             since.push((condition.status, (condition.since - view.info.started_at) / 1_000_000));
             assert!(source_of(&view).history.len() <= SOURCE_HISTORY);
@@ -541,14 +543,14 @@ mod tests {
 
     #[test]
     fn totals_survive_a_feed_that_leaves_and_returns_under_another_id() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let mut totals = Vec::new();
         let mut returned = running("orders", 0, 120);
         returned.id = crate::batch::FeedId(99);
         for (second, feeds) in
             [(1, vec![running("orders", 0, 100)]), (2, Vec::new()), (3, vec![returned])]
         {
-            let view = deriver.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
+            let view = aggregator.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
             totals.push(source_of(&view).totals.messages);
         }
         assert_eq!(totals, [100, 100, 120]);
@@ -556,11 +558,11 @@ mod tests {
 
     #[test]
     fn feed_rates_come_from_successive_snapshots() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let mut rate = 0.0;
         for second in 0..=20 {
             let feeds = vec![running("orders", 0, 1_000_000 + second * 50)];
-            let view = deriver.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
+            let view = aggregator.derive(at(second), vec![shard(0, second, feeds)], Vec::new());
             rate = source_of(&view).feeds.first().map_or(0.0, |f| f.rates.messages_per_second);
         }
         assert!((rate - 50.0).abs() < 1e-9, "{rate}");
@@ -568,10 +570,10 @@ mod tests {
 
     #[test]
     fn a_shard_whose_turns_stand_still_is_not_live() {
-        let mut deriver = Deriver::new(info(2, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(2, &["orders"]));
         let mut live = |second, turns: [u64; 2]| -> Vec<bool> {
             let shards = vec![shard(0, turns[0], Vec::new()), shard(1, turns[1], Vec::new())];
-            let view = deriver.derive(at(second), shards, Vec::new());
+            let view = aggregator.derive(at(second), shards, Vec::new());
             view.shards.iter().map(|shard| shard.is_live(at(second).mono)).collect()
         };
         assert_eq!(live(1, [10, 10]), [true, true]);
@@ -586,11 +588,11 @@ mod tests {
 
     #[test]
     fn a_capture_is_its_source() {
-        let mut deriver = Deriver::new(info_of(1, &["orders"], &["shop", "late"]));
+        let mut aggregator = TestAggregator::new(info_of(1, &["orders"], &["shop", "late"]));
         let down = condition(Status::Degraded, "upstream_unreachable", 2);
         let mut snapshot = shard(0, 1, vec![running("orders", 0, 1)]);
         snapshot.captures = vec![capture("shop", down.clone())];
-        let view = deriver.derive(at(3), vec![snapshot], Vec::new());
+        let view = aggregator.derive(at(3), vec![snapshot], Vec::new());
         let [orders, shop, late] = &view.sources[..] else { panic!("{:?}", view.sources) };
         assert_eq!(orders.condition.status, Status::Running);
         assert_eq!((&shop.condition, shop.subject.as_str()), (&down, ""));
@@ -604,17 +606,17 @@ mod tests {
 
     #[test]
     fn a_finding_about_a_capture_outweighs_what_it_says_itself() {
-        let mut deriver = Deriver::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
         let mut snapshot = shard(0, 1, Vec::new());
         snapshot.captures = vec![capture("shop", condition(Status::Running, "", 1))];
         let findings = vec![finding("shop", None, "buffers_short")];
-        let view = deriver.derive(at(3), vec![snapshot], findings);
+        let view = aggregator.derive(at(3), vec![snapshot], findings);
         assert_eq!(source_of(&view).condition.reason, "buffers_short");
     }
 
     #[test]
     fn rates_of_a_capture_come_from_successive_snapshots() {
-        let mut deriver = Deriver::new(info_of(1, &[], &["shop"]));
+        let mut aggregator = TestAggregator::new(info_of(1, &[], &["shop"]));
         let mut rates = Default::default();
         for second in 0..=20 {
             let mut shop = capture("shop", condition(Status::Running, "", 1));
@@ -622,7 +624,7 @@ mod tests {
             shop.counters.bytes = second * 600;
             let mut snapshot = shard(0, second, Vec::new());
             snapshot.captures = vec![shop];
-            let view = deriver.derive(at(second), vec![snapshot], Vec::new());
+            let view = aggregator.derive(at(second), vec![snapshot], Vec::new());
             rates = source_of(&view).capture.as_ref().map(|c| c.rates).unwrap_or_default();
         }
         let expected = Rates { messages_per_second: 30.0, bytes_per_second: 600.0 };
@@ -631,9 +633,9 @@ mod tests {
 
     #[test]
     fn a_source_outside_the_plan_is_shown_not_dropped() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let feeds = vec![running("extra", 0, 5)];
-        let view = deriver.derive(at(1), vec![shard(0, 1, feeds)], Vec::new());
+        let view = aggregator.derive(at(1), vec![shard(0, 1, feeds)], Vec::new());
         let keys: Vec<&str> = view.sources.iter().map(|source| &*source.info.key).collect();
         assert_eq!(keys, ["orders", "extra"]);
         assert_eq!(view.sources.last().map(|source| source.totals.messages), Some(5));

@@ -223,12 +223,12 @@ pub(super) fn finding(source: &str, topic: Option<&str>, reason: &'static str) -
     }
 }
 
-/// The deriver between the released types, so that every test also covers their conversions.
-pub(super) struct Deriver(super::derive::Deriver);
+/// The aggregator between the released types, so that every test also covers their conversions.
+pub(super) struct TestAggregator(super::derive::Aggregator);
 
-impl Deriver {
-    pub fn new(info: DaemonInfo) -> Deriver {
-        Deriver(super::derive::Deriver::new((&info).into()))
+impl TestAggregator {
+    pub fn new(info: DaemonInfo) -> TestAggregator {
+        TestAggregator(super::derive::Aggregator::new((&info).into()))
     }
 
     pub fn derive(

@@ -14,7 +14,7 @@ use axum::routing::get;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::metrics::{TextFormat, encode_usage, render};
 use super::routes::{answer, json};
 use super::server::start_routes;
@@ -66,7 +66,7 @@ impl Collector for GatewayView {
         type Direction = fn(&ShardCounters) -> &ByteCounters;
         const DIRECTIONS: [(&str, Direction); 2] =
             [("requests", |shard| &shard.requests), ("replies", |shard| &shard.replies)];
-        let (mut out, counters) = (Out { encoder }, &*self.counters);
+        let (mut out, counters) = (MetricWriter { encoder }, &*self.counters);
         let (open, logged_in) = (counters.sum(|of| &of.connections), counters.logged_in.value());
         let states = [("logged_in", logged_in), ("opening", open.saturating_sub(logged_in))];
         let rows = states.into_iter().map(|(state, count)| ([("state", state)], count));

@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::overview::{Overview, SourceOverview};
 use crate::status::group::{GroupStatus, Owned};
 
@@ -77,7 +77,7 @@ impl Share {
 }
 
 /// A daemon without coordination has no series.
-pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     let Some(group) = &view.group else { return Ok(()) };
     let help = "1 while this member has its lease in etcd";
     out.plain_gauge("tidegate_group_lease_held", help, u64::from(group.has_lease))?;
@@ -111,24 +111,24 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::super::derive::Deriver;
+    use super::super::derive::Aggregator;
     use super::super::fixture::{START, at, condition, finding, info, running, shard};
     use super::super::report::status_report;
     use super::super::schema::violations;
-    use super::super::{Daemon, Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
+    use super::super::{DaemonFacts, Exposition, ProcessUsage, STATUS_SCHEMA, TextFormat};
     use super::*;
     use crate::shard::snapshot::{FeedSnapshot, ShardStatus, SourceFinding};
     use crate::status::Status;
     use crate::status::group::MemberStatus;
 
     /// A member that mirrors `orders/events` and `orders/audit`.
-    struct Rig(Deriver, u64);
+    struct Rig(Aggregator, u64);
 
     impl Rig {
         fn new() -> Rig {
-            let mut daemon = Daemon::from(&info(1, &["orders"]));
+            let mut daemon = DaemonFacts::from(&info(1, &["orders"]));
             (daemon.sources[0].is_shared, daemon.sources[0].topics) = (true, 2);
-            Rig(Deriver::new(daemon), 0)
+            Rig(Aggregator::new(daemon), 0)
         }
 
         /// The partitions of `events` that this member owns, the other one, and nobody. The other

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::overview::Overview;
 use crate::status::lag::LagFigures;
 
@@ -50,7 +50,7 @@ const GAUGES: [Gauge; 4] = [
 ];
 
 /// A figure that is unknown or does not apply has no series.
-pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     GAUGES.into_iter().try_for_each(|(name, help, of)| {
         let sources = view.sources.iter();
         let rows = sources.filter_map(|it| Some(([("source", &*it.info.key)], of(it.lag.into())?)));

@@ -214,14 +214,14 @@ pub struct Change {
 
 /// The latest changes, oldest first, at most `limit`.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct StatusHistory {
     limit: usize,
     changes: VecDeque<Change>,
 }
 
-impl History {
-    pub(super) fn new(limit: usize) -> History {
-        History { limit, changes: VecDeque::new() }
+impl StatusHistory {
+    pub(super) fn new(limit: usize) -> StatusHistory {
+        StatusHistory { limit, changes: VecDeque::new() }
     }
 
     /// Records the condition if it differs from the last one.
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn history_keeps_the_latest_changes_only() {
-        let mut history = History::new(3);
+        let mut history = StatusHistory::new(3);
         let condition = |since| Condition {
             status: if since % 2 == 0 { Status::Running } else { Status::Degraded },
             reason: "",

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use regex::Regex;
 
-use super::derive::Deriver;
+use super::derive::Aggregator;
 use super::fixture::{at, capture, condition, info_of, running, shard};
-use super::{Daemon, Exposition, ProcessUsage, TextFormat};
+use super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
 use crate::config::TableName;
 use crate::manual;
 use crate::shard::snapshot::ShardStatus;
@@ -21,13 +21,13 @@ use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 
 /// Without `iggy_api`, whose metrics are those of Iggy's connectors runtime.
 fn full_scrape() -> String {
-    let mut daemon = Daemon::from(&info_of(1, &["orders"], &["shop"]));
+    let mut daemon = DaemonFacts::from(&info_of(1, &["orders"], &["shop"]));
     daemon.requests.insert("hooks".into(), Arc::default());
     let mut snapshot = shard(0, 3, vec![running("orders", 0, 1)]);
     snapshot.captures.push(capture("shop", condition(Status::Degraded, "circuit_open", 3)));
     let mut status = ShardStatus::from(snapshot);
     status.traffic.insert("east".into(), Default::default());
-    let mut view = Deriver::new(daemon).derive(at(6), vec![status], Vec::new());
+    let mut view = Aggregator::new(daemon).derive(at(6), vec![status], Vec::new());
     view.group = Some(Arc::default());
 
     let (mirror, time) = (&mut view.sources[0], Some(Duration::ZERO));

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::overview::{Overview, SourceOverview};
 use super::report::source_report_with;
 use crate::status::group::GroupStatus;
-use crate::status::member_report::{MemberReport, Part, combine, condition_with};
+use crate::status::member_report::{MemberPart, MemberReport, combine, condition_with};
 use crate::status::{Status, reason};
 use crate::time::Now;
 
@@ -72,7 +72,7 @@ pub(crate) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> 
     combine(group, &source.info.key, Some(&part(group, source, 1)), now.wall)
 }
 
-fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> Part {
+fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> MemberPart {
     let urgency = |at: &usize| {
         let (feed, status) = (&source.feeds[*at], source.feeds[*at].snapshot.condition.status);
         (
@@ -93,7 +93,7 @@ fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> Part
     status["findings"].as_array_mut().into_iter().for_each(|it| it.truncate(MAX_FINDINGS));
     let own = group.members.iter().find(|member| member.is_self);
     let pauses = [reason::PAUSED.code, reason::CUT_OVER.code];
-    Part {
+    MemberPart {
         units_digest: own.and_then(|member| member.units_digest(&source.info.key)),
         is_paused: source.conditions().any(|it| pauses.contains(&it.reason)),
         lag_as_of: source.lag_as_of,

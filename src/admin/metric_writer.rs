@@ -11,14 +11,14 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 
 /// The name, help text and accessor of a metric of `T`.
-pub(super) type Family<T> = (&'static str, &'static str, fn(&T) -> u64);
+pub(super) type CounterFamily<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 /// Writes whole metric families.
-pub(super) struct Out<'a> {
+pub(super) struct MetricWriter<'a> {
     pub encoder: DescriptorEncoder<'a>,
 }
 
-impl Out<'_> {
+impl MetricWriter<'_> {
     pub(super) fn gauge<V: EncodeGaugeValue>(
         &mut self,
         name: &str,

@@ -9,13 +9,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, prometheus_text, text};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, prometheus_text, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
 use super::ledger::Totals;
-use super::metric_writer::{Family, Out};
+use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
 use super::process::ProcessUsage;
 use super::routed_metrics::encode_routed;
@@ -94,14 +94,14 @@ pub(super) fn render(collector: impl Collector, format: TextFormat) -> Result<St
 
 impl Collector for Exposition {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut out = Out { encoder };
+        let mut out = MetricWriter { encoder };
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, &mut out)?;
         super::bottleneck::encode(&self.view, &mut out)?;
         super::traffic::encode(&self.view.clusters, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
-        crate::admin::runtime::report::encode(&self.view, &mut out)?;
+        super::runtime::encode_metrics(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;
         super::group::encode(&self.view, &mut out)?;
         self.encode_shards(&mut out)?;
@@ -111,7 +111,7 @@ impl Collector for Exposition {
 }
 
 impl Exposition {
-    fn encode_sources(&self, out: &mut Out<'_>) -> fmt::Result {
+    fn encode_sources(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let sources = &self.view.sources;
         let status = sources.iter().flat_map(|source| {
             STATUSES.map(|status| {
@@ -136,7 +136,7 @@ impl Exposition {
         self.view.sources.iter().filter(|source| source.info.is_mirror())
     }
 
-    fn encode_mirror(&self, out: &mut Out<'_>) -> fmt::Result {
+    fn encode_mirror(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let lag = self.mirrors().filter_map(|s| Some((of_source(s), s.lag_messages()?)));
         let help = "Uncopied messages of all feeds";
         out.gauge("tidegate_mirror_lag_messages", help, lag)?;
@@ -160,7 +160,7 @@ impl Exposition {
             .map(|(source, trip)| (*source, u64::try_from(trip.as_millis()).unwrap_or(u64::MAX)));
         let help = "The round trip in milliseconds; prefer the metric in seconds";
         out.gauge("tidegate_mirror_round_trip_milliseconds", help, millis)?;
-        let counters: [Family<Totals>; 8] = [
+        let counters: [CounterFamily<Totals>; 8] = [
             (
                 "tidegate_mirror_messages",
                 "Acked messages; a resent tail counts once, a refill or restart counts again",
@@ -188,7 +188,7 @@ impl Exposition {
         Ok(())
     }
 
-    fn encode_shards(&self, out: &mut Out<'_>) -> fmt::Result {
+    fn encode_shards(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let shards: Vec<(String, &ShardView)> =
             self.view.shards.iter().map(|shard| (shard.number.to_string(), shard)).collect();
         let live = shards.iter().map(|(label, shard)| {
@@ -203,7 +203,7 @@ impl Exposition {
         let rows = |of: fn(&ShardSnapshot) -> u64| {
             shards.iter().map(move |(n, it)| ([("shard", &**n)], it.latest.as_ref().map_or(0, of)))
         };
-        let gauges: [Family<ShardSnapshot>; 2] = [
+        let gauges: [CounterFamily<ShardSnapshot>; 2] = [
             ("tidegate_buffered_bytes", "Reserved buffer bytes", |s| s.buffered),
             (
                 "tidegate_buffer_limit_bytes",
@@ -214,7 +214,7 @@ impl Exposition {
         for (name, help, of) in gauges {
             out.gauge(name, help, rows(of))?;
         }
-        let counters: [Family<ShardSnapshot>; 3] = [
+        let counters: [CounterFamily<ShardSnapshot>; 3] = [
             ("tidegate_shard_loop_turns", "Iterations of the event loop", |s| s.loop_turns),
             ("tidegate_state_saves", "State files written", |s| s.saves),
             ("tidegate_state_save_failures", "Saves that failed", |s| s.save_failures),
@@ -225,7 +225,7 @@ impl Exposition {
         Ok(())
     }
 
-    fn encode_process(&self, out: &mut Out<'_>) -> fmt::Result {
+    fn encode_process(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let build = Info::new([("version", self.view.info.version)]);
         let help = "Always 1, with the version of the running program";
         let metric =
@@ -253,7 +253,7 @@ fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> 
     counts.into_iter().map(|(reason, n)| ([("source", key), ("reason", reason)], n)).collect()
 }
 
-pub(super) fn encode_usage(process: &ProcessUsage, out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode_usage(process: &ProcessUsage, out: &mut MetricWriter<'_>) -> fmt::Result {
     if let Some(bytes) = process.resident_bytes {
         out.plain_gauge("process_resident_memory_bytes", "Resident memory", bytes)?;
     }
@@ -274,17 +274,17 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::super::fixture::{
-        Deriver, at, condition, feed, finding, info, running, scrape, shard,
+        TestAggregator, at, condition, feed, finding, info, running, scrape, shard,
     };
     use super::*;
     use crate::admin::View;
 
     fn busy_view(partitions: u32) -> View {
-        let mut deriver = Deriver::new(info(2, &["orders", "idle"]));
+        let mut aggregator = TestAggregator::new(info(2, &["orders", "idle"]));
         let mut feeds: Vec<_> = (0..partitions).map(|p| running("orders", p, 100)).collect();
         feeds.push(feed("orders", partitions, condition(Status::Error, "diverged", 4)));
         let findings = vec![finding("idle", Some("audit"), "missing_upstream")];
-        deriver.derive(at(6), vec![shard(0, 3, feeds), shard(1, 4, Vec::new())], findings)
+        aggregator.derive(at(6), vec![shard(0, 3, feeds), shard(1, 4, Vec::new())], findings)
     }
 
     #[test]
@@ -359,14 +359,14 @@ mod tests {
             let counters = samples.filter(|(name, _)| name.contains("_total"));
             counters.map(|(name, value)| (name.to_owned(), value.parse().unwrap())).collect()
         };
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let mut before = BTreeMap::new();
         for (turns, feeds) in [
             (9, vec![running("orders", 0, 50), running("orders", 1, 70)]),
             (8, vec![running("orders", 0, 60)]),
             (12, vec![running("orders", 0, 10), running("orders", 1, 71)]),
         ] {
-            let view = deriver.derive(at(turns), vec![shard(0, turns, feeds)], Vec::new());
+            let view = aggregator.derive(at(turns), vec![shard(0, turns, feeds)], Vec::new());
             let now = counters(&scrape(view, turns, TextFormat::Prometheus));
             for (name, value) in &before {
                 assert!(now.get(name).is_some_and(|now| now >= value), "{name} fell below {value}");

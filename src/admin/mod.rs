@@ -1,13 +1,14 @@
 //! Status, health and metrics over HTTP, on a thread of its own.
 //!
 //! ```text
-//!   control thread ── update ──▶ Board ──▶ Overview ──▶ /livez /readyz /status /metrics
+//!   control thread ── update ──▶ StatusCache ──▶ Overview ──▶ /livez /readyz /status /metrics
 //!                                    (one Arc swap)
 //! ```
 //!
 //! Owns the listening socket, the derived figures (rates, totals, histories) and the renderings.
-//! Every request reads the latest [`overview::Overview`] or sends a command to the control thread, so
-//! a slow or hostile client cannot reach a shard. Connections, request size and time are bounded.
+//! Every request reads the latest [`overview::Overview`] or sends a command to the control thread,
+//! so a slow or hostile client cannot reach a shard. Connections, request size and time are
+//! bounded.
 
 // The admin thread owns the listener, reads clocks and reads /proc/self.
 #![allow(clippy::disallowed_methods)]
@@ -44,14 +45,14 @@ mod traffic;
 pub use crate::compat::paths::admin::*;
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
-pub(crate) use overview::Daemon;
+pub(crate) use overview::DaemonFacts;
 pub use overview::{FeedView, ShardView};
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};
 pub(crate) use server::start_with;
 pub use server::{AdminServer, start};
-pub use status_cache::Board;
+pub use status_cache::StatusCache;
 
 pub use crate::shard::snapshot::SourceFinding;
 

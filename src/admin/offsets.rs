@@ -4,11 +4,11 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::overview::Overview;
 use super::report::rfc3339;
 use crate::status::offsets::{OffsetCounts, OffsetFigures};
-use crate::status::readiness::{Readiness, ReadinessStatus};
+use crate::status::readiness::{CutoverReadiness, ReadinessStatus};
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct OffsetsReport {
@@ -39,7 +39,7 @@ impl From<OffsetFigures> for OffsetsReport {
 pub(super) struct ReadinessReport {
     checked_at: Option<String>,
     #[serde(flatten)]
-    report: Readiness,
+    report: CutoverReadiness,
 }
 
 impl From<&ReadinessStatus> for ReadinessReport {
@@ -52,7 +52,7 @@ impl From<&ReadinessStatus> for ReadinessReport {
 }
 
 /// A source that does not sync offsets has no series.
-pub(super) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     let sources = || view.sources.iter().filter_map(|it| Some((&*it.info.key, it.offsets?)));
     let groups = sources().flat_map(|(source, figures)| {
         let OffsetCounts { synced, behind, active, ahead, failed } = figures.groups;

@@ -22,7 +22,7 @@ use crate::config::{
 };
 use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, ShardSnapshot, SourceFinding};
 use crate::status::Condition;
-use crate::status::advice::{Advisor, Names};
+use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -32,7 +32,7 @@ use crate::time::{Millis, Now, UnixMicros};
 
 /// Facts that only a reload changes.
 #[derive(Clone, Debug)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonFacts {
     pub version: &'static str,
     pub pid: u32,
     /// Start of the process, microseconds since the Unix epoch.
@@ -52,9 +52,9 @@ pub(crate) struct Daemon {
     pub gateway_clusters: Vec<String>,
 }
 
-impl Daemon {
+impl DaemonFacts {
     /// Describes this process, started now.
-    pub fn new(config: &Config, shards: u16) -> Daemon {
+    pub fn new(config: &Config, shards: u16) -> DaemonFacts {
         let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource {
             lag_interval: Some(config.mirror_options(&plan.key).idle_pace.poll()),
             ..ConfiguredSource::from(&**plan)
@@ -77,7 +77,7 @@ impl Daemon {
         let reloads = Arc::default();
         let packed = config.access.iter().filter(|(_, access)| !access.gateways.is_empty());
         let gateway_clusters = packed.map(|(key, _)| key.to_string()).collect();
-        Daemon {
+        DaemonFacts {
             version,
             pid,
             started_at,
@@ -92,9 +92,9 @@ impl Daemon {
     }
 
     /// The same process with another configuration. Webhook sources keep their counters.
-    pub fn reloaded(&self, config: &Config) -> Daemon {
+    pub fn reloaded(&self, config: &Config) -> DaemonFacts {
         let (started_at, reloads) = (self.started_at, self.reloads.clone());
-        let mut next = Daemon { started_at, reloads, ..Daemon::new(config, self.shards) };
+        let mut next = DaemonFacts { started_at, reloads, ..DaemonFacts::new(config, self.shards) };
         for (source, counts) in &mut next.requests {
             *counts = self.requests.get(source).unwrap_or(counts).clone();
         }
@@ -179,7 +179,7 @@ impl From<&RefusedSource> for ConfiguredSource {
 /// A consistent view of all data that a request may read.
 #[derive(Clone, Debug)]
 pub(crate) struct Overview {
-    pub info: Arc<Daemon>,
+    pub info: Arc<DaemonFacts>,
     /// The expected shards, by number.
     pub shards: Vec<ShardView>,
     /// The configured sources in their order, then any other that reported.
@@ -282,7 +282,7 @@ impl SourceOverview {
         }
         let names = (finding.map(SourceFinding::names))
             .or_else(|| feed.map(FeedSnapshot::names))
-            .unwrap_or_else(|| Names::of(&self.info.key));
+            .unwrap_or_else(|| AdviceNames::of(&self.info.key));
         self.info.advisor.fill(self.condition.advice, &names)
     }
 

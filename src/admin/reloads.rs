@@ -18,8 +18,8 @@ use axum::routing::{get, post};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::metric_writer::Out;
-use super::routes::{Body, COMMAND_TIMEOUT, Shared, json, refusal, refuse_body};
+use super::metric_writer::MetricWriter;
+use super::routes::{COMMAND_TIMEOUT, HandlerState, RequestBody, json, refusal, refuse_body};
 use crate::status::reload::ReloadReport;
 
 /// The reports that are kept for callers who wait.
@@ -32,11 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct Reloads {
     /// A byte asks the control thread for a reload. `None` if the daemon has no file.
     waker: Option<UnixStream>,
-    log: Mutex<Log>,
+    log: Mutex<ReloadHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Log {
+struct ReloadHistory {
     begun: u64,
     refused: u64,
     reports: VecDeque<ReloadReport>,
@@ -75,7 +75,7 @@ impl Reloads {
         Some(number)
     }
 
-    pub(super) fn encode(&self, out: &mut Out<'_>) -> fmt::Result {
+    pub(super) fn encode(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let log = self.log();
         let last = log.reports.back();
         let applied = last.map_or(0, |it| it.number) - log.refused;
@@ -88,23 +88,23 @@ impl Reloads {
         out.plain_gauge("tidegate_config_reload_refused", help, is_refused)
     }
 
-    fn log(&self) -> MutexGuard<'_, Log> {
+    fn log(&self) -> MutexGuard<'_, ReloadHistory> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-pub(super) fn routes() -> Router<Arc<Shared>> {
-    let outcome = async |State(shared): State<Arc<Shared>>, Path(number): Path<String>| {
+pub(super) fn routes() -> Router<Arc<HandlerState>> {
+    let outcome = async |State(shared): State<Arc<HandlerState>>, Path(number): Path<String>| {
         await_report(&shared, number.parse().unwrap_or(0)).await
     };
     Router::new().route("/reload", post(reload)).route("/reload/{number}", get(outcome))
 }
 
-async fn reload(State(shared): State<Arc<Shared>>, body: Body) -> Response {
+async fn reload(State(shared): State<Arc<HandlerState>>, body: RequestBody) -> Response {
     if let Some(refusal) = refuse_body(body) {
         return refusal;
     }
-    let number = shared.board.overview().info.reloads.request();
+    let number = shared.cache.overview().info.reloads.request();
     match number {
         Some(number) => await_report(&shared, number).await,
         None => refusal(StatusCode::CONFLICT, "this daemon has no file to read again".into()),
@@ -112,8 +112,8 @@ async fn reload(State(shared): State<Arc<Shared>>, body: Body) -> Response {
 }
 
 /// 200 or 422 with the report, or 202 with the number if the reload takes longer than a command.
-async fn await_report(shared: &Shared, number: u64) -> Response {
-    let reloads = shared.board.overview().info.reloads.clone();
+async fn await_report(shared: &HandlerState, number: u64) -> Response {
+    let reloads = shared.cache.overview().info.reloads.clone();
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     while Instant::now() < deadline {
         {

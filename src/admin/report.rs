@@ -17,7 +17,7 @@ use super::ledger::{Change, Rates};
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
-use super::routed_report::{CaptureReport, RoutedReport};
+use super::routed_report::{RoutedStatusReport, SlotStatusReport};
 use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
@@ -37,7 +37,7 @@ pub(super) const GAPS_SHOWN: usize = 16;
 pub struct StatusReport {
     daemon: DaemonReport,
     shards: Vec<ShardReport>,
-    sources: Vec<SourceReport>,
+    sources: Vec<SourceStatusReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     clusters: Vec<ClusterTrafficReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,13 +108,13 @@ struct ChangeReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct TopicReport {
+pub(super) struct TopicNameReport {
     stream: String,
     topic: String,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct SourceReport {
+pub(super) struct SourceStatusReport {
     key: String,
     kind: &'static str,
     from: String,
@@ -132,10 +132,10 @@ pub(super) struct SourceReport {
     feeds_by_status: BTreeMap<&'static str, usize>,
     findings: Vec<FindingReport>,
     history: Vec<ChangeReport>,
-    feeds: Vec<FeedReport>,
-    capture: Option<CaptureReport>,
+    feeds: Vec<FeedStatusReport>,
+    capture: Option<SlotStatusReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    routed: Option<RoutedReport>,
+    routed: Option<RoutedStatusReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumer_offsets: Option<OffsetsReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -164,15 +164,15 @@ struct TotalsReport {
 
 #[derive(Clone, Debug, Serialize)]
 struct FindingReport {
-    topic: Option<TopicReport>,
+    topic: Option<TopicNameReport>,
     #[serde(flatten)]
     condition: ConditionReport,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct FeedReport {
-    upstream: TopicReport,
-    downstream: TopicReport,
+struct FeedStatusReport {
+    upstream: TopicNameReport,
+    downstream: TopicNameReport,
     partition: u32,
     shard: u16,
     #[serde(flatten)]
@@ -192,8 +192,8 @@ struct FeedReport {
     last_error: String,
     gaps: u64,
     gap_messages: u64,
-    recent_gaps: Vec<GapReport>,
-    recent_repeats: Vec<GapReport>,
+    recent_gaps: Vec<GapStatusReport>,
+    recent_repeats: Vec<GapStatusReport>,
     resets: u64,
     epoch: u64,
     upstream_node: Option<String>,
@@ -202,7 +202,7 @@ struct FeedReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct GapReport {
+struct GapStatusReport {
     first: u64,
     last: u64,
     messages: u64,
@@ -225,7 +225,8 @@ struct StuckReport {
 
 /// The whole state of the daemon.
 pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
-    let with_group = |it| SourceReport { group: group_view(view, it, now), ..source_report(it) };
+    let with_group =
+        |it| SourceStatusReport { group: group_view(view, it, now), ..source_report(it) };
     StatusReport {
         daemon: DaemonReport {
             version: view.info.version,
@@ -300,7 +301,7 @@ fn shard_report(shard: &ShardView, now: Now) -> ShardReport {
     }
 }
 
-pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
+pub(super) fn source_report(source: &SourceOverview) -> SourceStatusReport {
     source_report_with(source, 0..source.feeds.len())
 }
 
@@ -308,7 +309,7 @@ pub(super) fn source_report(source: &SourceOverview) -> SourceReport {
 pub(super) fn source_report_with(
     source: &SourceOverview,
     feeds: impl Iterator<Item = usize>,
-) -> SourceReport {
+) -> SourceStatusReport {
     let mut feeds_by_status: BTreeMap<&'static str, usize> = BTreeMap::new();
     for feed in &source.feeds {
         *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
@@ -318,7 +319,7 @@ pub(super) fn source_report_with(
     let mut capabilities = source.info.capabilities;
     capabilities.can_abandon |=
         source.routed.as_ref().is_some_and(|it| it.snapshot.status.can_abandon);
-    SourceReport {
+    SourceStatusReport {
         key: source.info.key.to_string(),
         kind: source.info.kind,
         from: source.info.from.to_string(),
@@ -339,12 +340,12 @@ pub(super) fn source_report_with(
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
         feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), advisor)).collect(),
-        capture: source.routed.as_ref().and_then(|it| CaptureReport::of(it, advisor)),
+        capture: source.routed.as_ref().and_then(|it| SlotStatusReport::of(it, advisor)),
         routed: source
             .routed
             .as_ref()
             .filter(|it| it.snapshot.status.slot.is_none())
-            .map(|it| RoutedReport::of(it, advisor)),
+            .map(|it| RoutedStatusReport::of(it, advisor)),
     }
 }
 
@@ -372,12 +373,12 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
     }
 }
 
-fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedReport {
+fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedStatusReport {
     let shown = &feed.snapshot;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
     let advice = advisor.fill(shown.condition.advice, &shown.names());
-    FeedReport {
+    FeedStatusReport {
         upstream: (&shown.upstream).into(),
         downstream: (&shown.downstream).into(),
         partition: shown.partition,
@@ -397,8 +398,13 @@ fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedReport
         last_error: shown.last_error.to_string(),
         gaps: shown.counters.gaps,
         gap_messages: shown.counters.gap_messages,
-        recent_gaps: shown.gaps.iter().skip(older).map(GapReport::from).collect(),
-        recent_repeats: shown.repeats.iter().skip(older_repeats).map(GapReport::from).collect(),
+        recent_gaps: shown.gaps.iter().skip(older).map(GapStatusReport::from).collect(),
+        recent_repeats: shown
+            .repeats
+            .iter()
+            .skip(older_repeats)
+            .map(GapStatusReport::from)
+            .collect(),
         resets: shown.counters.resets,
         epoch: shown.epoch,
         upstream_node: shown.upstream_node.as_deref().map(str::to_owned),
@@ -437,28 +443,28 @@ impl From<&Change> for ChangeReport {
 }
 
 fn finding_report(finding: &SourceFinding, advisor: &Advisor) -> FindingReport {
-    let topic = finding.topic.as_ref().map(TopicReport::from);
+    let topic = finding.topic.as_ref().map(TopicNameReport::from);
     let advice = advisor.fill(finding.condition.advice, &finding.names());
     FindingReport { topic, condition: ConditionReport::new(&finding.condition, advice) }
 }
 
-impl From<&TopicName> for TopicReport {
-    fn from(name: &TopicName) -> TopicReport {
-        TopicReport { stream: name.stream.to_string(), topic: name.topic.to_string() }
+impl From<&TopicName> for TopicNameReport {
+    fn from(name: &TopicName) -> TopicNameReport {
+        TopicNameReport { stream: name.stream.to_string(), topic: name.topic.to_string() }
     }
 }
 
-impl From<&Gap> for GapReport {
-    fn from(gap: &Gap) -> GapReport {
+impl From<&Gap> for GapStatusReport {
+    fn from(gap: &Gap) -> GapStatusReport {
         let Gap { first, last, found_at } = *gap;
-        GapReport { first, last, messages: gap.len(), found_at: rfc3339(found_at) }
+        GapStatusReport { first, last, messages: gap.len(), found_at: rfc3339(found_at) }
     }
 }
 
-impl From<&Repeat> for GapReport {
-    fn from(repeat: &Repeat) -> GapReport {
+impl From<&Repeat> for GapStatusReport {
+    fn from(repeat: &Repeat) -> GapStatusReport {
         let Repeat { first, last, found_at } = *repeat;
-        GapReport { first, last, messages: repeat.len(), found_at: rfc3339(found_at) }
+        GapStatusReport { first, last, messages: repeat.len(), found_at: rfc3339(found_at) }
     }
 }
 
@@ -477,14 +483,15 @@ mod tests {
 
     use super::super::STATUS_SCHEMA;
     use super::super::fixture::{
-        Deriver, at, capture, condition, feed, finding, info, info_of, running, shard,
+        TestAggregator, at, capture, condition, feed, finding, info, info_of, running, shard,
     };
     use super::super::schema::violations;
     use super::*;
     use crate::admin::{View, liveness, readiness, status_report};
 
     fn busy_view() -> View {
-        let mut deriver = Deriver::new(info_of(2, &["orders", "idle"], &["shop", "late"]));
+        let mut aggregator =
+            TestAggregator::new(info_of(2, &["orders", "idle"], &["shop", "late"]));
         let bad = feed("orders", 1, condition(Status::Error, "diverged", 4));
         let mut first = shard(0, 3, vec![running("orders", 0, 100), bad]);
         first.captures = vec![capture("shop", condition(Status::Degraded, "circuit_open", 3))];
@@ -492,7 +499,7 @@ mod tests {
             finding("orders", Some("audit"), "missing_upstream"),
             finding("idle", None, "unreachable"),
         ];
-        deriver.derive(at(6), vec![first], findings)
+        aggregator.derive(at(6), vec![first], findings)
     }
 
     fn status_json(view: &View, now: Now) -> Value {
@@ -502,9 +509,10 @@ mod tests {
     #[test]
     fn status_follows_its_published_schema() {
         let schema: Value = serde_json::from_str(STATUS_SCHEMA).expect("the schema is JSON");
-        for (view, second) in
-            [(busy_view(), 6), (Deriver::new(info(1, &["a"])).derive(at(0), vec![], vec![]), 0)]
-        {
+        for (view, second) in [
+            (busy_view(), 6),
+            (TestAggregator::new(info(1, &["a"])).derive(at(0), vec![], vec![]), 0),
+        ] {
             let status = status_json(&view, at(second));
             assert_eq!(violations(&schema, &schema, &status, "$"), Vec::<String>::new());
         }
@@ -609,7 +617,8 @@ mod tests {
         fresh.last_abandon_at = 0;
         let mut snapshot = shard(0, 1, Vec::new());
         snapshot.captures = vec![fresh];
-        let view = Deriver::new(info_of(1, &[], &["shop"])).derive(at(1), vec![snapshot], vec![]);
+        let view =
+            TestAggregator::new(info_of(1, &[], &["shop"])).derive(at(1), vec![snapshot], vec![]);
         let status = status_json(&view, at(1));
         let schema: Value = serde_json::from_str(STATUS_SCHEMA).expect("the schema is JSON");
         assert_eq!(violations(&schema, &schema, &status, "$"), Vec::<String>::new());
@@ -626,8 +635,8 @@ mod tests {
     fn only_the_latest_gaps_are_listed() {
         let mut many = running("orders", 0, 1);
         many.gaps = (0..200).map(|n| Gap { first: n, last: n, found_at: 0 }).collect();
-        let mut deriver = Deriver::new(info(1, &["orders"]));
-        let view = deriver.derive(at(1), vec![shard(0, 1, vec![many])], Vec::new());
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
+        let view = aggregator.derive(at(1), vec![shard(0, 1, vec![many])], Vec::new());
         let gaps = status_json(&view, at(1))["sources"][0]["feeds"][0]["recent_gaps"].clone();
         let gaps = gaps.as_array().expect("a list");
         assert_eq!(gaps.len(), GAPS_SHOWN);
@@ -636,17 +645,17 @@ mod tests {
 
     #[test]
     fn ready_means_every_source_runs_on_a_shard_that_turns() {
-        let mut deriver = Deriver::new(info(1, &["orders"]));
+        let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let good = |turns| vec![shard(0, turns, vec![running("orders", 0, 1)])];
-        assert!(readiness(&deriver.derive(at(1), good(1), vec![]), at(1)).ready);
+        assert!(readiness(&aggregator.derive(at(1), good(1), vec![]), at(1)).ready);
 
         let outage = vec![finding("orders", None, "unreachable")];
-        let view = deriver.derive(at(2), good(2), outage);
+        let view = aggregator.derive(at(2), good(2), outage);
         let report = readiness(&view, at(2));
         assert!(!report.ready);
         assert_eq!(report.reasons.first().map(|r| r.condition.reason), Some("unreachable"));
 
-        let view = deriver.derive(at(3), good(3), vec![]);
+        let view = aggregator.derive(at(3), good(3), vec![]);
         assert!(readiness(&view, at(8)).ready);
         let report = readiness(&view, at(9));
         assert_eq!(report.reasons.first().map(|r| r.condition.reason), Some("shard_stuck"));

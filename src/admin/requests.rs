@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::status::outcomes::{Outcome, Outcomes};
+use crate::status::outcomes::{MessageOutcome, Outcomes};
 use crate::time::UnixMicros;
 
 /// Every status that a source answers with.
@@ -28,7 +28,7 @@ impl StatusCounts {
     pub fn refuse(&self, now: UnixMicros, reason: &'static str, cause: impl FnOnce() -> String) {
         let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
         refusals.set_time(now);
-        refusals.record((Outcome::Refused, reason), 1, cause);
+        refusals.record((MessageOutcome::Refused, reason), 1, cause);
     }
 
     pub fn refusals(&self) -> Outcomes {

@@ -5,12 +5,12 @@
 
 use std::fmt;
 
-use super::metric_writer::{Family, Out};
+use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{Overview, RoutedView};
 use super::routed_report::unmatched;
 use crate::shard::snapshot::{Latency, Rejection, RoutedSnapshot, Stages, Watch};
 use crate::status::files::FileStatus;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::slot::SlotStatus;
 use crate::time::Now;
 
@@ -18,8 +18,8 @@ use crate::time::Now;
 const WAL_STATUSES: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
 /// Every metric of routed sources. One that has not reported yet has no rows.
-pub(super) fn encode_routed(view: &Overview, now: Now, out: &mut Out<'_>) -> fmt::Result {
-    let feeds: Vec<Row<'_>> = view
+pub(super) fn encode_routed(view: &Overview, now: Now, out: &mut MetricWriter<'_>) -> fmt::Result {
+    let feeds: Vec<KeyedFeed<'_>> = view
         .sources
         .iter()
         .filter_map(|source| Some((&*source.info.key, source.routed.as_ref()?)))
@@ -34,7 +34,7 @@ pub(super) fn encode_routed(view: &Overview, now: Now, out: &mut Out<'_>) -> fmt
     encode_slots(&feeds, out)
 }
 
-fn encode_requests(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+fn encode_requests(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     let replies = view.info.requests.iter().flat_map(|(key, counts)| {
         let labels = |status: u16| [("source", key.to_string()), ("status", status.to_string())];
         counts.read().map(move |(status, count)| (labels(status), count))
@@ -44,13 +44,13 @@ fn encode_requests(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
 }
 
 /// A routed feed and the key of its source.
-type Row<'v> = (&'v str, &'v RoutedView);
+type KeyedFeed<'v> = (&'v str, &'v RoutedView);
 
-fn encode_routing(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
     let routed = feeds.iter().map(|(key, c)| (connector(key), c.snapshot.outlet.routed));
     let help = "Messages acked by the destination they were routed to";
     out.counter("iggy_connector_messages_routed", help, routed)?;
-    let gauges: [Family<RoutedSnapshot>; 2] = [
+    let gauges: [CounterFamily<RoutedSnapshot>; 2] = [
         ("iggy_connector_destinations_active", "Admitted destinations", |s| {
             u64::from(s.outlet.destinations)
         }),
@@ -84,8 +84,8 @@ fn encode_routing(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     out.histogram("iggy_connector_destination_create_latency_seconds", help, created)
 }
 
-fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Result {
-    let gauges: [Family<RoutedSnapshot>; 3] = [
+fn encode_progress(feeds: &[KeyedFeed<'_>], now: Now, out: &mut MetricWriter<'_>) -> fmt::Result {
+    let gauges: [CounterFamily<RoutedSnapshot>; 3] = [
         ("tidegate_capture_pending_batches", "Batches that are not fully acked", |s| {
             u64::try_from(s.pending_batches).unwrap_or(u64::MAX)
         }),
@@ -114,8 +114,8 @@ fn encode_progress(feeds: &[Row<'_>], now: Now, out: &mut Out<'_>) -> fmt::Resul
     out.gauge("tidegate_capture_oldest_pending_seconds", help, waits)
 }
 
-fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
-    let counters: [Family<RoutedSnapshot>; 6] = [
+fn encode_counters(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
+    let counters: [CounterFamily<RoutedSnapshot>; 6] = [
         ("tidegate_capture_messages", "Messages acked", |s| s.counters.messages),
         ("tidegate_capture_bytes", "Bytes acked", |s| s.counters.bytes),
         ("tidegate_capture_errors", "Failed operations", |s| s.counters.errors),
@@ -138,14 +138,14 @@ fn encode_counters(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
     out.counter("tidegate_capture_gaps", help, gaps)?;
     let outcomes = feeds.iter().flat_map(|(key, feed)| {
         let count = |outcome| feed.snapshot.outcomes.count(outcome);
-        Outcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
+        MessageOutcome::ALL.map(|it| ([("source", *key), ("outcome", it.as_str())], count(it)))
     });
     let help = "Messages that did not reach their destination as configured, by outcome";
     out.counter("tidegate_message_outcomes", help, outcomes)
 }
 
 /// The metrics that only a file source has.
-fn encode_files(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+fn encode_files(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
     let files = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.files?)));
     let rows =
         |of: fn(FileStatus) -> u64| files.clone().map(move |(key, it)| (source(key), of(it)));
@@ -159,13 +159,13 @@ fn encode_files(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
 }
 
 /// The metrics that only a source with a replication slot has.
-fn encode_slots(feeds: &[Row<'_>], out: &mut Out<'_>) -> fmt::Result {
+fn encode_slots(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Result {
     let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
     super::snapshots::encode(slots.clone(), out)?;
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
     let help = "WAL between the position and the server's end";
     out.gauge("tidegate_capture_lag_bytes", help, lag)?;
-    let counters: [Family<SlotStatus>; 7] = [
+    let counters: [CounterFamily<SlotStatus>; 7] = [
         ("tidegate_capture_transactions", "Fully acked transactions", |s| s.transactions),
         ("tidegate_capture_repeated_transactions", "Resent and skipped as delivered", |s| {
             s.stream.repeated_transactions
@@ -233,7 +233,9 @@ pub(super) fn buckets(latency: &Latency) -> Vec<(f64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Deriver, at, capture, condition, info_of, running, scrape, shard};
+    use super::super::fixture::{
+        TestAggregator, at, capture, condition, info_of, running, scrape, shard,
+    };
     use super::super::metrics::TextFormat;
     use super::*;
     use crate::admin::View;
@@ -241,10 +243,10 @@ mod tests {
     use crate::status::Status;
 
     fn view_of(captures: Vec<CaptureSnapshot>) -> View {
-        let mut deriver = Deriver::new(info_of(1, &["orders"], &["shop", "late"]));
+        let mut aggregator = TestAggregator::new(info_of(1, &["orders"], &["shop", "late"]));
         let mut snapshot = shard(0, 3, vec![running("orders", 0, 1)]);
         snapshot.captures = captures;
-        deriver.derive(at(6), vec![snapshot], Vec::new())
+        aggregator.derive(at(6), vec![snapshot], Vec::new())
     }
 
     fn busy() -> CaptureSnapshot {

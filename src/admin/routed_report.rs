@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::overview::RoutedView;
-use super::report::{ConditionReport, GAPS_SHOWN, TopicReport, rfc3339, tenths};
+use super::report::{ConditionReport, GAPS_SHOWN, TopicNameReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{LsnGap, Rejection, RoutedSnapshot};
-use crate::status::advice::{Advisor, Names};
+use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::files::FileStatus;
-use crate::status::outcomes::Entry;
+use crate::status::outcomes::OutcomeCount;
 use crate::status::slot::SlotStatus;
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct RoutedReport {
+pub(super) struct RoutedStatusReport {
     shard: u16,
     #[serde(flatten)]
     condition: ConditionReport,
@@ -39,11 +39,11 @@ pub(super) struct RoutedReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct CaptureReport {
+pub(super) struct SlotStatusReport {
     slot: String,
     database: String,
     #[serde(flatten)]
-    routed: RoutedReport,
+    routed: RoutedStatusReport,
     received: String,
     confirmed: Option<String>,
     upstream_end: String,
@@ -51,7 +51,7 @@ pub(super) struct CaptureReport {
     wal: Option<WalReport>,
     transactions: u64,
     gaps: u64,
-    recent_gaps: Vec<LsnGapReport>,
+    recent_gaps: Vec<SlotGapReport>,
     last_abandon_at: Option<String>,
     stream: StreamReport,
     snapshots: SnapshotsReport,
@@ -62,7 +62,7 @@ pub(super) struct CaptureReport {
 struct PendingReport {
     oldest: Option<String>,
     since: Option<String>,
-    held_by: Option<TopicReport>,
+    held_by: Option<TopicNameReport>,
     batches: usize,
     bytes: u64,
 }
@@ -79,7 +79,7 @@ struct WalReport {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct LsnGapReport {
+struct SlotGapReport {
     first: String,
     last: String,
     bytes: u64,
@@ -122,22 +122,22 @@ struct OutcomeReport {
 }
 
 impl OutcomeReport {
-    fn of(entry: &Entry, source: &str, advisor: &Advisor) -> OutcomeReport {
+    fn of(entry: &OutcomeCount, source: &str, advisor: &Advisor) -> OutcomeReport {
         OutcomeReport {
             outcome: entry.outcome.as_str(),
             reason: entry.reason,
             count: entry.count,
             last_at: entry.last_at.to_string(),
             last_cause: entry.last_cause.clone(),
-            advice: advisor.fill(entry.advice(), &Names::of(source)),
+            advice: advisor.fill(entry.advice(), &AdviceNames::of(source)),
         }
     }
 }
 
-impl RoutedReport {
-    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> RoutedReport {
+impl RoutedStatusReport {
+    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> RoutedStatusReport {
         let (shown, outcomes) = (&view.snapshot, view.snapshot.outcomes.entries().iter());
-        RoutedReport {
+        RoutedStatusReport {
             shard: view.shard,
             condition: ConditionReport::new(&shown.condition, shown.advice(advisor)),
             position: shown.status.position.clone(),
@@ -145,7 +145,7 @@ impl RoutedReport {
             pending: PendingReport {
                 oldest: shown.status.slot.as_ref().and_then(|slot| slot.oldest_pending).map(lsn),
                 since: view.waiting_since.map(|since| since.wall.to_string()),
-                held_by: shown.held_by.as_ref().map(TopicReport::from),
+                held_by: shown.held_by.as_ref().map(TopicNameReport::from),
                 batches: shown.pending_batches,
                 bytes: shown.pending_bytes,
             },
@@ -165,15 +165,15 @@ impl RoutedReport {
     }
 }
 
-impl CaptureReport {
+impl SlotStatusReport {
     /// `None` for a source without a replication slot.
-    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> Option<CaptureReport> {
+    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> Option<SlotStatusReport> {
         let slot = view.snapshot.status.slot.as_ref()?;
         let older = slot.gaps.len().saturating_sub(GAPS_SHOWN);
-        Some(CaptureReport {
+        Some(SlotStatusReport {
             slot: slot.slot.to_string(),
             database: slot.database.to_string(),
-            routed: RoutedReport::of(view, advisor),
+            routed: RoutedStatusReport::of(view, advisor),
             received: lsn(slot.received),
             confirmed: (slot.confirmed != 0).then(|| lsn(slot.confirmed)),
             upstream_end: lsn(slot.upstream_end),
@@ -181,7 +181,7 @@ impl CaptureReport {
             wal: WalReport::of(slot),
             transactions: slot.transactions,
             gaps: slot.gap_count,
-            recent_gaps: slot.gaps.iter().skip(older).map(LsnGapReport::from).collect(),
+            recent_gaps: slot.gaps.iter().skip(older).map(SlotGapReport::from).collect(),
             last_abandon_at: Some(view.snapshot.last_abandon_at).filter(|at| *at != 0).map(rfc3339),
             stream: stream_report(slot),
             snapshots: SnapshotsReport::of(&slot.snapshots),
@@ -203,9 +203,9 @@ impl WalReport {
     }
 }
 
-impl From<&LsnGap> for LsnGapReport {
-    fn from(gap: &LsnGap) -> LsnGapReport {
-        LsnGapReport {
+impl From<&LsnGap> for SlotGapReport {
+    fn from(gap: &LsnGap) -> SlotGapReport {
+        SlotGapReport {
             first: lsn(gap.first),
             last: lsn(gap.last),
             bytes: Lsn(gap.last).bytes_since(Lsn(gap.first)),

@@ -2,7 +2,7 @@
 //!
 //! Reads need no token on loopback or a Unix socket. Commands need the bearer token of `[admin]`.
 //! On other addresses, every route but `/livez` and the console's files needs it. A refused request
-//! changes nothing. [`Access`] has what `iggy_api` adds to these rules.
+//! changes nothing. [`ApiAccess`] has what `iggy_api` adds to these rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use super::metrics::{Exposition, TextFormat};
 use super::overview::ConfiguredSource;
 use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
-use super::runtime::{self, Access, RuntimeApi};
-use super::status_cache::Board;
+use super::runtime::{self, ApiAccess, RuntimeApi};
+use super::status_cache::StatusCache;
 use super::{STATUS_SCHEMA, abandon, console, snapshot_request};
 use crate::config::{AdminToken, RouteTransform, value};
 use crate::shard::admin_command::{
@@ -67,8 +67,8 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared by the handlers.
 #[derive(Clone)]
-pub(super) struct Shared {
-    pub board: Board,
+pub(super) struct HandlerState {
+    pub cache: StatusCache,
     pub orders: ChannelSender<AdminRequest>,
     pub source_commands: Option<ChannelSender<SourceCommand>>,
     pub token: Option<AdminToken>,
@@ -78,7 +78,7 @@ pub(super) struct Shared {
 }
 
 /// Builds the router.
-pub(super) fn router(shared: Shared) -> Router {
+pub(super) fn router(shared: HandlerState) -> Router {
     let shared = Arc::new(shared);
     Router::new()
         .route("/livez", get(livez))
@@ -109,19 +109,23 @@ pub(super) fn router(shared: Shared) -> Router {
 }
 
 /// Passes a request on, or refuses it and names the missing credential.
-async fn authorise(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
+async fn authorise(
+    State(shared): State<Arc<HandlerState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path();
     // Only command paths change anything. Other writes are refused without a token check.
     let orders = !reads && is_command(path);
     let is_public = reads && (path == "/livez" || console::serves(path));
     let is_open = if shared.is_exposed { is_public } else { !orders };
-    let access = shared.runtime.as_ref().map(|_| Access::of(request.method(), path));
+    let access = shared.runtime.as_ref().map(|_| ApiAccess::of(request.method(), path));
     let key = shared.runtime.as_ref().and_then(|api| api.key.as_ref());
-    let key = key.filter(|_| access != Some(Access::IgnoresKey));
+    let key = key.filter(|_| access != Some(ApiAccess::IgnoresKey));
     let takes_key = key.is_some();
-    let needs_key = takes_key && access == Some(Access::NeedsKey);
-    if access == Some(Access::Public)
+    let needs_key = takes_key && access == Some(ApiAccess::NeedsKey);
+    if access == Some(ApiAccess::Public)
         || (is_open && !needs_key)
         || (takes_key && runtime::has_key(&shared, request.headers()))
     {
@@ -151,18 +155,18 @@ fn is_command(path: &str) -> bool {
     path == "/reload" || (path.starts_with("/sources/") && !path.ends_with("/route-mapping"))
 }
 
-async fn livez(State(shared): State<Arc<Shared>>) -> Response {
-    let report = liveness(&shared.board.overview(), shared.board.now());
+async fn livez(State(shared): State<Arc<HandlerState>>) -> Response {
+    let report = liveness(&shared.cache.overview(), shared.cache.now());
     json(if report.live { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
-async fn readyz(State(shared): State<Arc<Shared>>) -> Response {
-    let report = readiness(&shared.board.overview(), shared.board.now());
+async fn readyz(State(shared): State<Arc<HandlerState>>) -> Response {
+    let report = readiness(&shared.cache.overview(), shared.cache.now());
     json(if report.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report)
 }
 
 /// With `?max_lag_age=2s`, the mirrors also renew older lags, which a later reply then shows.
-async fn status(State(shared): State<Arc<Shared>>, uri: Uri) -> Response {
+async fn status(State(shared): State<Arc<HandlerState>>, uri: Uri) -> Response {
     let mut parameters = uri.query().unwrap_or_default().split('&');
     if let Some(text) = parameters.find_map(|parameter| parameter.strip_prefix("max_lag_age=")) {
         let Ok(max_age) = value::duration(text) else {
@@ -174,37 +178,46 @@ async fn status(State(shared): State<Arc<Shared>>, uri: Uri) -> Response {
             _ = commands.send(SourceCommand::RenewLags(max_age));
         }
     }
-    json(StatusCode::OK, &status_report(&shared.board.overview(), shared.board.now()))
+    json(StatusCode::OK, &status_report(&shared.cache.overview(), shared.cache.now()))
 }
 
 async fn schema() -> Response {
     answer(StatusCode::OK, "application/schema+json", STATUS_SCHEMA.to_owned())
 }
 
-async fn metrics(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {
+async fn metrics(State(shared): State<Arc<HandlerState>>, headers: HeaderMap) -> Response {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let format = TextFormat::negotiate(accept);
-    let scrape = Exposition::of(shared.board.overview(), shared.board.now(), ProcessUsage::read());
+    let scrape = Exposition::of(shared.cache.overview(), shared.cache.now(), ProcessUsage::read());
     match scrape.render(format) {
         Ok(body) => answer(StatusCode::OK, format.content_type(), body),
         Err(error) => refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     }
 }
 
-async fn all_connectors(State(shared): State<Arc<Shared>>) -> Response {
-    json(StatusCode::OK, &connectors(&shared.board.overview()))
+async fn all_connectors(State(shared): State<Arc<HandlerState>>) -> Response {
+    json(StatusCode::OK, &connectors(&shared.cache.overview()))
 }
 
-async fn one_connector(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
-    found(&key, connector(&shared.board.overview(), &key))
+async fn one_connector(
+    State(shared): State<Arc<HandlerState>>,
+    Path(key): Path<String>,
+) -> Response {
+    found(&key, connector(&shared.cache.overview(), &key))
 }
 
-async fn its_destinations(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
-    found(&key, destinations(&shared.board.overview(), &key))
+async fn its_destinations(
+    State(shared): State<Arc<HandlerState>>,
+    Path(key): Path<String>,
+) -> Response {
+    found(&key, destinations(&shared.cache.overview(), &key))
 }
 
-async fn route_mapping(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
-    let info = shared.board.overview().info.clone();
+async fn route_mapping(
+    State(shared): State<Arc<HandlerState>>,
+    Path(key): Path<String>,
+) -> Response {
+    let info = shared.cache.overview().info.clone();
     let route = info.routes.get(key.as_str());
     if route.is_none() && info.sources.iter().any(|source| *source.key == key) {
         return refusal(StatusCode::NOT_FOUND, format!("source {key:?} has no route transform"));
@@ -225,12 +238,12 @@ fn found(key: &str, report: Option<impl Serialize>) -> Response {
 }
 
 /// A request body, or the reason why it could not be read.
-pub(super) type Body = Result<Bytes, BytesRejection>;
+pub(super) type RequestBody = Result<Bytes, BytesRejection>;
 
 async fn abandon_batch(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<HandlerState>>,
     Path(key): Path<String>,
-    body: Body,
+    body: RequestBody,
 ) -> Response {
     match body.map(|body| abandon::read(&key, &body)) {
         Ok(Ok(range)) => command(&shared, &key, Action::Abandon(range)).await,
@@ -240,9 +253,9 @@ async fn abandon_batch(
 }
 
 async fn snapshot(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<HandlerState>>,
     Path(key): Path<String>,
-    body: Body,
+    body: RequestBody,
 ) -> Response {
     let request = match body.map(|body| snapshot_request::read(&body)) {
         Ok(Ok(request)) => request,
@@ -254,21 +267,26 @@ async fn snapshot(
     source_command(&shared, &key, command).await
 }
 
-fn reopen(purpose: Reopen) -> MethodRouter<Arc<Shared>> {
-    post(async move |State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body| {
-        let source = key.as_str().into();
-        let command = move |reply| SourceCommand::Reopen(ReopenCommand { source, purpose, reply });
-        match refuse_body(body) {
-            Some(refusal) => refusal,
-            None => source_command(&shared, &key, command).await,
-        }
-    })
+fn reopen(purpose: Reopen) -> MethodRouter<Arc<HandlerState>> {
+    post(
+        async move |State(shared): State<Arc<HandlerState>>,
+                    Path(key): Path<String>,
+                    body: RequestBody| {
+            let source = key.as_str().into();
+            let command =
+                move |reply| SourceCommand::Reopen(ReopenCommand { source, purpose, reply });
+            match refuse_body(body) {
+                Some(refusal) => refusal,
+                None => source_command(&shared, &key, command).await,
+            }
+        },
+    )
 }
 
 async fn source_command(
-    shared: &Shared,
+    shared: &HandlerState,
     key: &str,
-    command: impl FnOnce(Reply) -> SourceCommand,
+    command: impl FnOnce(AnswerCallback) -> SourceCommand,
 ) -> Response {
     let Some(commands) = &shared.source_commands else {
         return refusal(StatusCode::CONFLICT, "this daemon does not take this command".into());
@@ -278,10 +296,10 @@ async fn source_command(
 
 /// A caller with the `api_key` names the source by its key in Iggy, and gets the runtime's reply.
 async fn restart(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<HandlerState>>,
     Path(key): Path<String>,
     headers: HeaderMap,
-    body: Body,
+    body: RequestBody,
 ) -> Response {
     if runtime::has_key(&shared, &headers) {
         return runtime::restart(&shared, &key).await;
@@ -289,13 +307,20 @@ async fn restart(
     without_body(&shared, &key, Action::Restart, body).await
 }
 
-fn plain_command(action: Action) -> MethodRouter<Arc<Shared>> {
-    post(async move |State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Body| {
-        without_body(&shared, &key, action, body).await
-    })
+fn plain_command(action: Action) -> MethodRouter<Arc<HandlerState>> {
+    post(
+        async move |State(shared): State<Arc<HandlerState>>,
+                    Path(key): Path<String>,
+                    body: RequestBody| { without_body(&shared, &key, action, body).await },
+    )
 }
 
-async fn without_body(shared: &Shared, key: &str, action: Action, body: Body) -> Response {
+async fn without_body(
+    shared: &HandlerState,
+    key: &str,
+    action: Action,
+    body: RequestBody,
+) -> Response {
     match refuse_body(body) {
         Some(refusal) => refusal,
         None => command(shared, key, action).await,
@@ -303,7 +328,7 @@ async fn without_body(shared: &Shared, key: &str, action: Action, body: Body) ->
 }
 
 /// For a command without parameters, where a body would be a misunderstanding.
-pub(super) fn refuse_body(body: Body) -> Option<Response> {
+pub(super) fn refuse_body(body: RequestBody) -> Option<Response> {
     let text = "this takes no body; nothing was changed";
     match body {
         Err(rejection) => Some(unread(&rejection)),
@@ -317,31 +342,40 @@ fn unread(rejection: &BytesRejection) -> Response {
     refusal(rejection.status(), text)
 }
 
-async fn command(shared: &Shared, key: &str, action: Action) -> Response {
+async fn command(shared: &HandlerState, key: &str, action: Action) -> Response {
     respond(key, send_command(shared, key, action).await)
 }
 
-fn respond(key: &str, outcome: Outcome) -> Response {
+fn respond(key: &str, outcome: CommandOutcome) -> Response {
     match outcome {
-        Ok(done) => json(StatusCode::OK, &Done { source: key, done }),
+        Ok(done) => json(StatusCode::OK, &DoneBody { source: key, done }),
         Err((status, text)) => refusal(status, text),
     }
 }
 
 /// What was done, or the status and the text of the refusal.
-type Outcome = Result<String, (StatusCode, String)>;
-type Reply = Box<dyn FnOnce(Answer) + Send>;
+type CommandOutcome = Result<String, (StatusCode, String)>;
+type AnswerCallback = Box<dyn FnOnce(Answer) + Send>;
 
-pub(super) async fn send_command(shared: &Shared, key: &str, action: Action) -> Outcome {
+pub(super) async fn send_command(
+    shared: &HandlerState,
+    key: &str,
+    action: Action,
+) -> CommandOutcome {
     let source = key.into();
-    let send = |reply: Reply| shared.orders.send(AdminRequest { source, action, reply }).is_ok();
+    let send =
+        |reply: AnswerCallback| shared.orders.send(AdminRequest { source, action, reply }).is_ok();
     await_answer(shared, key, send).await
 }
 
 /// `send` queues a command with its callback, and returns whether there was room.
-async fn await_answer(shared: &Shared, key: &str, send: impl FnOnce(Reply) -> bool) -> Outcome {
+async fn await_answer(
+    shared: &HandlerState,
+    key: &str,
+    send: impl FnOnce(AnswerCallback) -> bool,
+) -> CommandOutcome {
     let is_refused = |it: &ConfiguredSource| *it.key == *key && !it.capabilities.runs;
-    if shared.board.overview().info.sources.iter().any(is_refused) {
+    if shared.cache.overview().info.sources.iter().any(is_refused) {
         let text = format!("the file of {key:?} is refused; correct it and run `tidegate reload`");
         return Err((StatusCode::CONFLICT, text));
     }
@@ -370,7 +404,7 @@ async fn await_answer(shared: &Shared, key: &str, send: impl FnOnce(Reply) -> bo
 }
 
 #[derive(Serialize)]
-struct Done<'a> {
+struct DoneBody<'a> {
     source: &'a str,
     done: String,
 }
@@ -388,14 +422,14 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 }
 
 #[derive(Serialize)]
-struct Refusal {
+struct UnknownRouteBody {
     error: String,
     paths: [&'static str; 11],
     orders: [&'static str; 9],
 }
 
 pub(super) fn refusal(status: StatusCode, error: String) -> Response {
-    json(status, &Refusal { error, paths: PATHS, orders: ORDERS })
+    json(status, &UnknownRouteBody { error, paths: PATHS, orders: ORDERS })
 }
 
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {

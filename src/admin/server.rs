@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 
-use super::routes::{Shared, router};
-use super::status_cache::Board;
-use super::tls::Certificate;
+use super::routes::{HandlerState, router};
+use super::status_cache::StatusCache;
+use super::tls::ServerCertificate;
 use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
@@ -89,21 +89,21 @@ impl Drop for AdminServer {
     }
 }
 
-/// Serves `board` on a new thread, and forwards the commands of authorized callers. The server
+/// Serves `cache` on a new thread, and forwards the commands of authorized callers. The server
 /// accepts requests when this returns.
 pub fn start(
     plan: &AdminPlan,
-    board: Board,
+    cache: StatusCache,
     orders: ChannelSender<AdminRequest>,
 ) -> io::Result<AdminServer> {
-    start_with(plan, None, board, orders, None)
+    start_with(plan, None, cache, orders, None)
 }
 
 /// The same with TLS, and a channel for the further commands, which are refused without one.
 pub(crate) fn start_with(
     plan: &AdminPlan,
     tls: Option<&TlsFiles>,
-    board: Board,
+    cache: StatusCache,
     orders: ChannelSender<AdminRequest>,
     source_commands: Option<ChannelSender<SourceCommand>>,
 ) -> io::Result<AdminServer> {
@@ -115,25 +115,31 @@ pub(crate) fn start_with(
         );
         io::Error::new(error.kind(), text)
     };
-    let certificate = tls.map(Certificate::load).transpose().map_err(|why| {
+    let certificate = tls.map(ServerCertificate::load).transpose().map_err(|why| {
         io::Error::other(format!("the admin interface cannot serve TLS: {why}; correct admin.tls"))
     })?;
-    let bound = Bound::bind(&plan.listen).map_err(explain)?;
+    let bound = BoundSocket::bind(&plan.listen).map_err(explain)?;
     let is_exposed = !bound.address()?.is_local();
-    let runtime = board.overview().info.runtime.clone();
-    let shared =
-        Shared { board, orders, source_commands, token: plan.token.clone(), is_exposed, runtime };
+    let runtime = cache.overview().info.runtime.clone();
+    let shared = HandlerState {
+        cache,
+        orders,
+        source_commands,
+        token: plan.token.clone(),
+        is_exposed,
+        runtime,
+    };
     serve(bound, certificate, router(shared))
 }
 
 /// Serves other routes than a daemon's, in plain HTTP and within the same limits.
 pub(super) fn start_routes(listen: &Listen, routes: Router) -> io::Result<AdminServer> {
-    serve(Bound::bind(listen)?, None, routes)
+    serve(BoundSocket::bind(listen)?, None, routes)
 }
 
 fn serve(
-    bound: Bound,
-    certificate: Option<Certificate>,
+    bound: BoundSocket,
+    certificate: Option<ServerCertificate>,
     routes: Router,
 ) -> io::Result<AdminServer> {
     let address = bound.address()?;
@@ -156,18 +162,18 @@ fn serve(
 }
 
 /// A listening socket that is not yet registered with a runtime.
-enum Bound {
+enum BoundSocket {
     Tcp(std::net::TcpListener),
     Unix(UnixSocket, PathBuf),
 }
 
-impl Bound {
-    fn bind(listen: &Listen) -> io::Result<Bound> {
+impl BoundSocket {
+    fn bind(listen: &Listen) -> io::Result<BoundSocket> {
         match listen {
             Listen::Tcp(address) => {
                 let listener = std::net::TcpListener::bind(address)?;
                 listener.set_nonblocking(true)?;
-                Ok(Bound::Tcp(listener))
+                Ok(BoundSocket::Tcp(listener))
             }
             Listen::Unix(path) => {
                 remove_stale(path)?;
@@ -177,22 +183,22 @@ impl Bound {
                 let owned = std::fs::File::from(socket.as_fd().try_clone_to_owned()?);
                 owned.set_permissions(std::fs::Permissions::from_mode(0o600))?;
                 socket.bind(path)?;
-                Ok(Bound::Unix(socket, path.clone()))
+                Ok(BoundSocket::Unix(socket, path.clone()))
             }
         }
     }
 
     fn address(&self) -> io::Result<Listen> {
         match self {
-            Bound::Tcp(listener) => listener.local_addr().map(Listen::Tcp),
-            Bound::Unix(_, path) => Ok(Listen::Unix(path.clone())),
+            BoundSocket::Tcp(listener) => listener.local_addr().map(Listen::Tcp),
+            BoundSocket::Unix(_, path) => Ok(Listen::Unix(path.clone())),
         }
     }
 
-    fn into_listener(self) -> io::Result<Listener> {
+    fn into_listener(self) -> io::Result<AdminListener> {
         match self {
-            Bound::Tcp(listener) => TcpListener::from_std(listener).map(Listener::Tcp),
-            Bound::Unix(socket, _) => socket.listen(BACKLOG).map(Listener::Unix),
+            BoundSocket::Tcp(listener) => TcpListener::from_std(listener).map(AdminListener::Tcp),
+            BoundSocket::Unix(socket, _) => socket.listen(BACKLOG).map(AdminListener::Unix),
         }
     }
 }
@@ -212,22 +218,26 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     }
 }
 
-enum Listener {
+enum AdminListener {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
 
-type Service = TowerToHyperService<Router>;
+type RouterService = TowerToHyperService<Router>;
 
-async fn accept_all(listener: Listener, mut certificate: Option<Certificate>, router: Router) {
+async fn accept_all(
+    listener: AdminListener,
+    mut certificate: Option<ServerCertificate>,
+    router: Router,
+) {
     let service = TowerToHyperService::new(router);
-    let mut places = Places::default();
+    let mut places = OpenConnections::default();
     let mut failures: u64 = 0;
     loop {
         let accepted = match &listener {
-            Listener::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
+            AdminListener::Tcp(listener) => listener.accept().await.map(|(socket, _)| {
                 let service = service.clone();
-                match (places.make_room(), certificate.as_mut().map(Certificate::acceptor)) {
+                match (places.make_room(), certificate.as_mut().map(ServerCertificate::acceptor)) {
                     (true, Some(tls)) => {
                         places.take(|asked| serve_tls(socket, tls, service, asked))
                     }
@@ -237,7 +247,7 @@ async fn accept_all(listener: Listener, mut certificate: Option<Certificate>, ro
                     (false, None) => refuse(socket.into_std()),
                 }
             }),
-            Listener::Unix(listener) => {
+            AdminListener::Unix(listener) => {
                 listener.accept().await.map(|(socket, _)| match places.make_room() {
                     true => places.take(|asked| serve_one(socket, service.clone(), asked)),
                     false => refuse(socket.into_std()),
@@ -263,15 +273,15 @@ async fn accept_all(listener: Listener, mut certificate: Option<Certificate>, ro
 
 /// The open connections, in order of arrival.
 #[derive(Default)]
-struct Places(Vec<Place>);
+struct OpenConnections(Vec<OpenConnection>);
 
-struct Place {
+struct OpenConnection {
     /// Whether the request's headers have arrived.
     asked: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
-impl Places {
+impl OpenConnections {
     /// Returns whether a slot is free. If necessary, evicts the oldest connection without a
     /// request.
     fn make_room(&mut self) -> bool {
@@ -279,7 +289,7 @@ impl Places {
         if self.0.len() < MAX_CONNECTIONS {
             return true;
         }
-        let is_silent = |place: &Place| !place.asked.load(Ordering::Relaxed);
+        let is_silent = |place: &OpenConnection| !place.asked.load(Ordering::Relaxed);
         let Some(silent) = self.0.iter().position(is_silent) else { return false };
         self.0.remove(silent).task.abort();
         true
@@ -291,12 +301,17 @@ impl Places {
     ) {
         let asked = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(serve(asked.clone())).abort_handle();
-        self.0.push(Place { asked, task });
+        self.0.push(OpenConnection { asked, task });
     }
 }
 
 /// Serves a connection of a TLS port. A plain request reaches no route, and is told why.
-async fn serve_tls(socket: TcpStream, tls: TlsAcceptor, service: Service, asked: Arc<AtomicBool>) {
+async fn serve_tls(
+    socket: TcpStream,
+    tls: TlsAcceptor,
+    service: RouterService,
+    asked: Arc<AtomicBool>,
+) {
     let (deadline, mut first) = (tokio::time::Instant::now() + HEADER_TIMEOUT, [0]);
     let Ok(Ok(1)) = tokio::time::timeout_at(deadline, socket.peek(&mut first)).await else {
         return;
@@ -315,7 +330,7 @@ async fn serve_tls(socket: TcpStream, tls: TlsAcceptor, service: Service, asked:
 
 async fn serve_one(
     socket: impl AsyncRead + AsyncWrite + Unpin,
-    service: Service,
+    service: RouterService,
     asked: Arc<AtomicBool>,
 ) {
     let service = service_fn(|request| {
@@ -361,18 +376,18 @@ mod tests {
         AdminPlan { listen, token: token.map(AdminToken::new) }
     }
 
-    fn serve() -> (AdminServer, Board) {
-        let (server, board, _orders) = serve_with(&plan("127.0.0.1:0", None));
-        (server, board)
+    fn serve() -> (AdminServer, StatusCache) {
+        let (server, cache, _orders) = serve_with(&plan("127.0.0.1:0", None));
+        (server, cache)
     }
 
-    fn serve_with(plan: &AdminPlan) -> (AdminServer, Board, Inbox<AdminRequest>) {
-        let board = Board::new(info(1, &["orders"]));
-        board.publish(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
+    fn serve_with(plan: &AdminPlan) -> (AdminServer, StatusCache, Inbox<AdminRequest>) {
+        let cache = StatusCache::new(info(1, &["orders"]));
+        cache.publish(vec![shard(0, 1, vec![running("orders", 0, 1)])], Vec::new());
         let (post, inbox, heard) = mailbox(4).unwrap();
         // The wake-up channel must stay open while the server runs.
         std::mem::forget(heard);
-        (start(plan, board.clone(), post).unwrap(), board, inbox)
+        (start(plan, cache.clone(), post).unwrap(), cache, inbox)
     }
 
     fn tcp(server: &AdminServer) -> SocketAddr {
@@ -444,17 +459,17 @@ mod tests {
 
     #[test]
     fn an_outage_turns_readiness_and_not_liveness() {
-        let (server, board) = serve();
+        let (server, cache) = serve();
         assert_eq!(ask(&server, "GET", "/readyz").0, 200);
         let shards = || vec![shard(0, 2, vec![running("orders", 0, 1)])];
-        board.publish(shards(), vec![finding("orders", None, "unreachable")]);
+        cache.publish(shards(), vec![finding("orders", None, "unreachable")]);
         let (status, _, body) = ask(&server, "GET", "/readyz");
         assert_eq!(status, 503);
         let body: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!(body["reasons"][0]["source"], "orders");
         assert_eq!(body["reasons"][0]["reason"], "unreachable");
         assert_eq!(ask(&server, "GET", "/livez").0, 200);
-        board.publish(shards(), Vec::new());
+        cache.publish(shards(), Vec::new());
         assert_eq!(ask(&server, "GET", "/readyz").0, 200);
     }
 
@@ -630,7 +645,7 @@ mod tests {
         let path = dir.path().join("admin.sock");
         let plan = AdminPlan { listen: Listen::Unix(path.clone()), token: None };
         let dead = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        let in_use = Bound::bind(&plan.listen).err().expect("somebody listens there");
+        let in_use = BoundSocket::bind(&plan.listen).err().expect("somebody listens there");
         assert_eq!(in_use.kind(), io::ErrorKind::AddrInUse);
         drop(dead);
         let (server, ..) = serve_with(&plan);
@@ -644,7 +659,7 @@ mod tests {
         drop(server);
         assert!(!path.exists());
         std::fs::write(&path, "precious").unwrap();
-        assert!(Bound::bind(&plan.listen).is_err());
+        assert!(BoundSocket::bind(&plan.listen).is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 
@@ -682,9 +697,9 @@ mod tests {
 
     #[test]
     fn callers_that_wait_for_their_answers_keep_their_places() {
-        let board = Board::new(info(1, &["orders"]));
+        let cache = StatusCache::new(info(1, &["orders"]));
         let (post, orders, _heard) = mailbox(MAX_CONNECTIONS).unwrap();
-        let server = start(&plan("127.0.0.1:0", Some("secret")), board, post).unwrap();
+        let server = start(&plan("127.0.0.1:0", Some("secret")), cache, post).unwrap();
         let head = format!("POST /sources/orders/pause HTTP/1.1\r\nhost: x\r\n{TOKEN}\r\n");
         let mut asking: Vec<_> = (0..MAX_CONNECTIONS).map(|_| dial(&server)).collect();
         for socket in &mut asking {
@@ -725,7 +740,7 @@ mod tests {
                 seen
             });
             for _ in 0..2_000 {
-                drop(Bound::bind(&listen).unwrap());
+                drop(BoundSocket::bind(&listen).unwrap());
             }
             stop.store(true, Ordering::Relaxed);
             assert_eq!(watcher.join().unwrap().into_iter().collect::<Vec<_>>(), [0o600]);
@@ -755,21 +770,21 @@ mod tests {
 
     #[test]
     fn dropping_the_server_frees_the_address_at_once() {
-        let (server, board) = serve();
+        let (server, cache) = serve();
         let again = AdminPlan { listen: server.address().clone(), token: None };
         let _held_open = dial(&server);
         drop(server);
         let (post, ..) = mailbox(1).unwrap();
-        let next = start(&again, board, post).expect("the address is free again");
+        let next = start(&again, cache, post).expect("the address is free again");
         assert_eq!(*next.address(), again.listen);
     }
 
     #[test]
     fn a_taken_address_is_explained() {
-        let (server, board) = serve();
+        let (server, cache) = serve();
         let taken = AdminPlan { listen: server.address().clone(), token: None };
         let (post, ..) = mailbox(1).unwrap();
-        let error = start(&taken, board, post).expect_err("two cannot listen");
+        let error = start(&taken, cache, post).expect_err("two cannot listen");
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         let text = error.to_string();
         assert!(text.contains(&taken.listen.to_string()) && text.contains("[admin]"), "{text}");

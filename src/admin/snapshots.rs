@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use super::report::tenths;
 use crate::shard::snapshot::RoutedSnapshot;
 use crate::status::advice::{TO_DO, with_fix};
@@ -21,18 +21,18 @@ const STAGES: [&str; 4] = ["reading", "blocked", "queued", "done"];
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct SnapshotsReport {
     #[serde(flatten)]
-    totals: Totals,
+    totals: SnapshotTotals,
     tables: Vec<TableReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Totals {
+struct SnapshotTotals {
     reading: u64,
     blocked: u64,
     queued: u64,
     done: u64,
     #[serde(flatten)]
-    progress: Progress,
+    progress: RowProgressReport,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -43,11 +43,11 @@ struct TableReport {
     stage: &'static str,
     detail: String,
     #[serde(flatten)]
-    progress: Progress,
+    progress: RowProgressReport,
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Progress {
+struct RowProgressReport {
     rows_done: u64,
     rows_estimate: Option<u64>,
     rows_per_second: Option<f64>,
@@ -61,12 +61,12 @@ impl SnapshotsReport {
         listed.sort_by_key(|it| rank(&it.stage));
         let listed = listed.into_iter().chain(done.into_iter().rev()).take(TABLES_SHOWN);
         let tables = listed.map(TableReport::of).collect();
-        SnapshotsReport { totals: Totals::of(snapshots), tables }
+        SnapshotsReport { totals: SnapshotTotals::of(snapshots), tables }
     }
 }
 
-impl Totals {
-    fn of(snapshots: &[SnapshotStatus]) -> Totals {
+impl SnapshotTotals {
+    fn of(snapshots: &[SnapshotStatus]) -> SnapshotTotals {
         let mut counts = [0; STAGES.len()];
         snapshots.iter().for_each(|it| counts[rank(&it.stage)] += 1);
         let [reading, blocked, queued, done] = counts;
@@ -78,8 +78,8 @@ impl Totals {
         let left = rows_estimate.filter(|_| blocked == 0).map(|all| all - rows_done);
         let eta = left.zip(rate.filter(|it| *it > 0.0)).map(|(left, rate)| left as f64 / rate);
         let (rows_per_second, eta_seconds) = (rate.map(tenths), eta.map(tenths));
-        let progress = Progress { rows_done, rows_estimate, rows_per_second, eta_seconds };
-        Totals { reading, blocked, queued, done, progress }
+        let progress = RowProgressReport { rows_done, rows_estimate, rows_per_second, eta_seconds };
+        SnapshotTotals { reading, blocked, queued, done, progress }
     }
 }
 
@@ -90,7 +90,7 @@ impl TableReport {
             condition: snapshot.condition.clone(),
             stage: STAGES[rank(&snapshot.stage)],
             detail: obstacle(snapshot).unwrap_or_default().to_owned(),
-            progress: Progress {
+            progress: RowProgressReport {
                 rows_done: snapshot.rows_done,
                 rows_estimate: estimate(snapshot),
                 rows_per_second: snapshot.rows_per_second.map(tenths),
@@ -151,16 +151,17 @@ impl BlockedSince {
 /// `slots` has each capture with the key of its source.
 pub(super) fn encode<'v>(
     slots: impl Iterator<Item = (&'v str, &'v SlotStatus)>,
-    out: &mut Out<'_>,
+    out: &mut MetricWriter<'_>,
 ) -> fmt::Result {
-    let totals: Vec<_> = slots.map(|(key, slot)| (key, Totals::of(&slot.snapshots))).collect();
+    let totals: Vec<_> =
+        slots.map(|(key, slot)| (key, SnapshotTotals::of(&slot.snapshots))).collect();
     let tables = totals.iter().flat_map(|(key, it)| {
         let counts = STAGES.into_iter().zip([it.reading, it.blocked, it.queued, it.done]);
         counts.map(|(stage, count)| ([("source", *key), ("stage", stage)], count))
     });
     let help = "Tables by the stage of their snapshot: queued, reading, blocked or done";
     out.gauge("tidegate_capture_snapshot_tables", help, tables)?;
-    let rows = |of: fn(&Progress) -> Option<f64>| {
+    let rows = |of: fn(&RowProgressReport) -> Option<f64>| {
         totals.iter().filter_map(move |(key, it)| Some(([("source", *key)], of(&it.progress)?)))
     };
     let help = "Acked rows of the latest snapshot of each table";

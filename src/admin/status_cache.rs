@@ -1,39 +1,44 @@
 //! Holds the latest status: the control thread writes it, and requests read it.
 //!
-//! [`Board::update`] derives an [`Overview`] and swaps it in; a reader clones one `Arc` and renders
-//! without a lock. The pure [`Deriver`] does the derivation, and the board adds the lock and clock.
+//! [`StatusCache::update`] derives an [`Overview`] and swaps it in; a reader clones one `Arc` and
+//! renders without a lock. The pure [`Aggregator`] does the derivation, and the status cache adds
+//! the lock and clock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::derive::Deriver;
+use super::derive::Aggregator;
 use super::member_report::member_report;
-use super::overview::{Daemon, Overview, wall_clock};
+use super::overview::{DaemonFacts, Overview, wall_clock};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::group::GroupStatus;
 use crate::status::member_report::MemberReport;
 use crate::time::{Millis, Now};
 
-/// The shared handle. Clones refer to the same board.
+/// The shared handle. Clones refer to the same status cache.
 #[derive(Clone, Debug)]
-pub struct Board {
+pub struct StatusCache {
     started: Instant,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<CacheContent>>,
 }
 
 #[derive(Debug)]
-struct State {
-    deriver: Deriver,
+struct CacheContent {
+    aggregator: Aggregator,
     view: Arc<Overview>,
 }
 
-impl Board {
-    /// An empty board: every source is `Starting`, every shard has [`STUCK_AFTER`] to report.
-    pub(crate) fn of(info: Daemon) -> Board {
-        let mut deriver = Deriver::new(info);
+impl StatusCache {
+    /// An empty status cache: every source is `Starting`, every shard has [`super::STUCK_AFTER`] to
+    /// report.
+    pub(crate) fn of(info: DaemonFacts) -> StatusCache {
+        let mut aggregator = Aggregator::new(info);
         let now = Now { mono: Millis(0), wall: wall_clock() };
-        let view = Arc::new(deriver.derive(now, Vec::new(), Vec::new()));
-        Board { started: Instant::now(), state: Arc::new(Mutex::new(State { deriver, view })) }
+        let view = Arc::new(aggregator.derive(now, Vec::new(), Vec::new()));
+        StatusCache {
+            started: Instant::now(),
+            state: Arc::new(Mutex::new(CacheContent { aggregator, view })),
+        }
     }
 
     /// Publishes a new view. `shards` holds the latest snapshot of every shard that has reported,
@@ -41,23 +46,23 @@ impl Board {
     pub(crate) fn update(&self, shards: Vec<ShardStatus>, findings: Vec<SourceFinding>) {
         let now = self.now();
         let mut state = self.lock();
-        state.view = Arc::new(state.deriver.derive(now, shards, findings));
+        state.view = Arc::new(state.aggregator.derive(now, shards, findings));
     }
 
     /// The next view shows this group.
     pub(crate) fn set_group(&self, group: Arc<GroupStatus>) {
-        self.lock().deriver.set_group(group);
+        self.lock().aggregator.set_group(group);
     }
 
     /// Makes this member's report of the latest view.
     pub(crate) fn reporter(&self) -> Box<dyn Fn() -> Option<(MemberReport, bool)>> {
-        let board = self.clone();
-        Box::new(move || member_report(&board.overview(), board.now()))
+        let cache = self.clone();
+        Box::new(move || member_report(&cache.overview(), cache.now()))
     }
 
     /// The next view lists the sources of `info`.
-    pub(crate) fn reconfigure(&self, info: Daemon) {
-        self.lock().deriver.reconfigure(info);
+    pub(crate) fn reconfigure(&self, info: DaemonFacts) {
+        self.lock().aggregator.reconfigure(info);
     }
 
     /// The latest view.
@@ -72,7 +77,7 @@ impl Board {
     }
 
     /// Ignores lock poisoning: a view is replaced whole, so a panic cannot leave a partial update.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, CacheContent> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -85,19 +90,19 @@ mod tests {
 
     #[test]
     fn a_shard_that_never_reports_has_a_grace_and_no_more() {
-        let board = Board::new(info(2, &[]));
-        let view = board.view();
+        let cache = StatusCache::new(info(2, &[]));
+        let view = cache.view();
         assert!(view.shards.iter().all(|shard| shard.is_live(at(5).mono)));
         assert!(view.shards.iter().all(|shard| !shard.is_live(at(6).mono)));
     }
 
     #[test]
     fn clones_of_a_board_show_what_any_of_them_published() {
-        let board = Board::new(info(1, &["orders"]));
-        let before = board.view();
-        board.clone().publish(vec![shard(0, 1, vec![running("orders", 0, 7)])], Vec::new());
+        let cache = StatusCache::new(info(1, &["orders"]));
+        let before = cache.view();
+        cache.clone().publish(vec![shard(0, 1, vec![running("orders", 0, 7)])], Vec::new());
         let messages = |view: &View| view.sources.first().map(|source| source.totals.messages);
-        assert_eq!(messages(&board.view()), Some(7));
+        assert_eq!(messages(&cache.view()), Some(7));
         assert_eq!(messages(&before), Some(0), "a view once taken does not change");
     }
 }

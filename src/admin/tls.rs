@@ -11,18 +11,18 @@ use crate::config::http::listener::TlsFiles;
 use crate::workers::http::tls::load;
 
 /// The inode, size and change time of both files. `None`: the file is absent.
-type Versions = [Option<(u64, u64, i64, i64)>; 2];
+type FileVersions = [Option<(u64, u64, i64, i64)>; 2];
 
-pub(crate) struct Certificate {
+pub(crate) struct ServerCertificate {
     files: TlsFiles,
-    versions: Versions,
+    versions: FileVersions,
     acceptor: TlsAcceptor,
 }
 
-impl Certificate {
-    pub fn load(files: &TlsFiles) -> Result<Certificate, String> {
+impl ServerCertificate {
+    pub fn load(files: &TlsFiles) -> Result<ServerCertificate, String> {
         let versions = versions(files);
-        Ok(Certificate { files: files.clone(), versions, acceptor: load(files)? })
+        Ok(ServerCertificate { files: files.clone(), versions, acceptor: load(files)? })
     }
 
     /// The acceptor of a new connection. While the files are unusable, it is the earlier one.
@@ -40,7 +40,7 @@ impl Certificate {
     }
 }
 
-fn versions(files: &TlsFiles) -> Versions {
+fn versions(files: &TlsFiles) -> FileVersions {
     [&files.cert_file, &files.key_file].map(|path| {
         let file = std::fs::metadata(path).ok()?;
         Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))

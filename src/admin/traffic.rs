@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::ledger::RateWindow;
-use super::metric_writer::Out;
+use super::metric_writer::MetricWriter;
 use crate::status::traffic::{ClusterTraffic, TrafficByCluster};
 use crate::time::Millis;
 
@@ -75,7 +75,7 @@ impl TrafficRates {
     }
 }
 
-pub(super) fn encode(clusters: &[ClusterTrafficReport], out: &mut Out<'_>) -> fmt::Result {
+pub(super) fn encode(clusters: &[ClusterTrafficReport], out: &mut MetricWriter<'_>) -> fmt::Result {
     let rows = |value: fn(&ClusterTrafficReport) -> u64| {
         clusters.iter().map(move |cluster| ([("cluster", &*cluster.key)], value(cluster)))
     };

@@ -14,11 +14,11 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::error::BenchError;
-use super::figures::{Figures, MIB, Side, Spread, json_report, text_report};
+use super::figures::{CaptureFigures, MIB, SideMeasurements, Spread, json_report, text_report};
 use super::latency::{self, RATE};
 use super::null_sink::SLOTS;
-use super::testbed::{Testbed, create_slot};
-use super::wait::Waiter;
+use super::testbed::{CaptureTestbed, create_slot};
+use super::wait::ConditionWaiter;
 use super::workload::Workload;
 use super::{drain, finish, listed, name_of, postgres, procfs, progress};
 use crate::bench::flags;
@@ -89,8 +89,8 @@ pub fn run(args: &CaptureArgs) -> Exit {
 }
 
 /// A waiter whose limit suits this many rows.
-pub(super) fn waiter_for(rows: u64) -> Result<Waiter, BenchError> {
-    Waiter::for_bench(Duration::from_secs(WAIT + rows / SLOWEST))
+pub(super) fn waiter_for(rows: u64) -> Result<ConditionWaiter, BenchError> {
+    ConditionWaiter::for_bench(Duration::from_secs(WAIT + rows / SLOWEST))
 }
 
 fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
@@ -101,16 +101,22 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
     show(args.workload.describe(rows));
-    let mut testbed =
-        Testbed::start(bin, (args.workload, args.sink), rows, &slots, 2 * ROUNDS as usize, waiter)?;
+    let mut testbed = CaptureTestbed::start(
+        bin,
+        (args.workload, args.sink),
+        rows,
+        &slots,
+        2 * ROUNDS as usize,
+        waiter,
+    )?;
     let (mut machine, options) = (procfs::machine(), options(args, rows));
     machine["postgres"] = testbed.session.value("SHOW server_version")?.into();
     show(format!("options: {}", listed(&options)));
     show(format!("machine: {}", listed(&machine)));
-    let mut figures = Figures { rows, ..Figures::default() };
+    let mut figures = CaptureFigures { rows, ..CaptureFigures::default() };
     for run in 0..args.runs {
         drain_both(&testbed, run, &mut figures)?;
-        let speed = |side: &Side| {
+        let speed = |side: &SideMeasurements| {
             let last = side.runs.last().map_or(Duration::MAX, |run| run.elapsed);
             rows as f64 / last.as_secs_f64()
         };
@@ -134,8 +140,8 @@ pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchEr
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b"].map(|side| slot(side, run))).collect();
     progress(args.json, args.workload.describe(rows));
-    let testbed = Testbed::start(bin, (args.workload, args.sink), rows, &slots, 0, waiter)?;
-    let (mut with, mut without) = (Side::default(), Side::default());
+    let testbed = CaptureTestbed::start(bin, (args.workload, args.sink), rows, &slots, 0, waiter)?;
+    let (mut with, mut without) = (SideMeasurements::default(), SideMeasurements::default());
     for run in 0..args.runs {
         for has_key in [run.is_multiple_of(2), !run.is_multiple_of(2)] {
             match has_key {
@@ -164,7 +170,11 @@ pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchEr
 }
 
 /// One run of each side, in alternating order, and one of the bare reader.
-fn drain_both(testbed: &Testbed, run: u32, figures: &mut Figures) -> Result<(), BenchError> {
+fn drain_both(
+    testbed: &CaptureTestbed,
+    run: u32,
+    figures: &mut CaptureFigures,
+) -> Result<(), BenchError> {
     for ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
         if ours {
             figures.ours.runs.push(drain::ours(testbed, &slot("a", run))?);
@@ -177,9 +187,9 @@ fn drain_both(testbed: &Testbed, run: u32, figures: &mut Figures) -> Result<(), 
 }
 
 fn measure_latency(
-    testbed: &mut Testbed,
+    testbed: &mut CaptureTestbed,
     span: Duration,
-    figures: &mut Figures,
+    figures: &mut CaptureFigures,
 ) -> Result<(), BenchError> {
     let span = span / u32::try_from(ROUNDS).unwrap_or(1);
     // Each turn inserts its own range of row ids.

@@ -29,7 +29,7 @@ const OP_DELETE_TOPIC: u8 = Operation::DeleteTopic as u8;
 
 /// A server's address and credentials. `Debug` does not show the password.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Endpoint {
+pub struct ServerLogin {
     /// `host:port`.
     pub address: String,
     pub username: String,
@@ -39,19 +39,19 @@ pub struct Endpoint {
 }
 
 /// A logged-in connection.
-pub struct Client {
-    socket: Socket,
+pub struct BenchClient {
+    socket: BlockingSocket,
     session: Session,
     id: u128,
 }
 
 /// A blocking socket, plain or with a TLS session.
-pub struct Socket {
+pub struct BlockingSocket {
     pub tcp: TcpStream,
     pub tls: Option<tls::Session>,
 }
 
-impl Socket {
+impl BlockingSocket {
     pub(super) fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.over(&mut self.tcp).write_all(bytes),
@@ -67,11 +67,11 @@ impl Socket {
     }
 }
 
-impl Endpoint {
+impl ServerLogin {
     /// A broker in this process.
-    pub fn local(address: impl ToString) -> Endpoint {
+    pub fn local(address: impl ToString) -> ServerLogin {
         let iggy = || "iggy".to_owned();
-        Endpoint { address: address.to_string(), username: iggy(), password: iggy(), tls: None }
+        ServerLogin { address: address.to_string(), username: iggy(), password: iggy(), tls: None }
     }
 
     /// `user:password@host:port`, the form that [`FromStr`] parses.
@@ -103,10 +103,10 @@ impl Endpoint {
     }
 }
 
-pub(super) fn dial(endpoint: &Endpoint) -> io::Result<Socket> {
+pub(super) fn dial(endpoint: &ServerLogin) -> io::Result<BlockingSocket> {
     let tls = endpoint.tls.as_ref().map(|plan| Tls::read(plan).begin(&endpoint.address));
     let tls = tls.transpose().map_err(|error| io::Error::other(error.why))?;
-    let socket = Socket { tcp: TcpStream::connect(&endpoint.address)?, tls };
+    let socket = BlockingSocket { tcp: TcpStream::connect(&endpoint.address)?, tls };
     socket.tcp.set_nodelay(true)?;
     socket.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
     Ok(socket)
@@ -130,11 +130,11 @@ pub fn send_request(
     Ok(Request::Send { stream, topic, to, record: record.map_err(io::Error::other)? })
 }
 
-impl FromStr for Endpoint {
+impl FromStr for ServerLogin {
     type Err = String;
 
     /// `[user:password@]host[:port][?options]`, with the options of a connection string.
-    fn from_str(text: &str) -> Result<Endpoint, String> {
+    fn from_str(text: &str) -> Result<ServerLogin, String> {
         let (who, address) = text.rsplit_once('@').unwrap_or(("iggy:iggy", text));
         let (username, password) = who.split_once(':').ok_or("expected user:password@host:port")?;
         let (address, options) = address.split_once('?').unwrap_or((address, ""));
@@ -142,11 +142,16 @@ impl FromStr for Endpoint {
         let address = crate::config::with_default_port(address);
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         port.ok_or("expected host:port, or user:password@host:port")?;
-        Ok(Endpoint { address, username: username.to_owned(), password: password.to_owned(), tls })
+        Ok(ServerLogin {
+            address,
+            username: username.to_owned(),
+            password: password.to_owned(),
+            tls,
+        })
     }
 }
 
-impl fmt::Debug for Endpoint {
+impl fmt::Debug for ServerLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.username, self.address)
     }
@@ -156,13 +161,13 @@ fn identifier(name: &str) -> io::Result<WireIdentifier> {
     WireName::new(name).map(WireIdentifier::String).map_err(io::Error::other)
 }
 
-impl Client {
+impl BenchClient {
     /// Connects and logs in.
-    pub fn connect(endpoint: &Endpoint) -> io::Result<Client> {
+    pub fn connect(endpoint: &ServerLogin) -> io::Result<BenchClient> {
         let socket = dial(endpoint)?;
         let id = fastrand::u128(1 << 64..);
         let session = Session::new(id, fastrand::u64(1..1 << 60), endpoint.credentials());
-        let mut client = Client { socket, session, id };
+        let mut client = BenchClient { socket, session, id };
         let login = client.session.login().map_err(io::Error::other)?;
         client.write(&login)?;
         match client.read()? {
@@ -186,7 +191,7 @@ impl Client {
         }
     }
 
-    /// Like [`Client::ask`], but a refusal is an error.
+    /// Like [`BenchClient::ask`], but a refusal is an error.
     pub fn expect(&mut self, request: &Request) -> io::Result<Reply> {
         let answer = self.ask(request)?;
         answer.map_err(|error| io::Error::other(format!("the server refused: {error}")))
@@ -223,7 +228,7 @@ impl Client {
     }
 
     /// The socket and the session on it.
-    pub fn into_parts(self) -> (Socket, Session) {
+    pub fn into_parts(self) -> (BlockingSocket, Session) {
         (self.socket, self.session)
     }
 
@@ -247,17 +252,17 @@ mod tests {
 
     #[test]
     fn an_address_may_carry_who_logs_in() {
-        let plain: Endpoint = "host:8090".parse().unwrap();
-        assert_eq!(plain, Endpoint::local("host:8090"));
-        let named: Endpoint = "me:a@b:c@host:1".parse().unwrap();
+        let plain: ServerLogin = "host:8090".parse().unwrap();
+        assert_eq!(plain, ServerLogin::local("host:8090"));
+        let named: ServerLogin = "me:a@b:c@host:1".parse().unwrap();
         assert_eq!((named.username.as_str(), named.password.as_str()), ("me", "a@b:c"));
-        assert_eq!(named.shown().parse::<Endpoint>(), Ok(named.clone()));
+        assert_eq!(named.shown().parse::<ServerLogin>(), Ok(named.clone()));
         assert!(!format!("{named:?}").contains("a@b"));
         assert_eq!("host".parse(), Ok(plain));
         let secured = "a:b@host:1?tls=true&tls_domain=d&tls_ca_file=/ca";
-        assert_eq!(secured.parse::<Endpoint>().unwrap().shown(), secured);
+        assert_eq!(secured.parse::<ServerLogin>().unwrap().shown(), secured);
         for wrong in ["host:1?tls_domain=d", "host:port", "me@host:1", ""] {
-            assert!(wrong.parse::<Endpoint>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ServerLogin>().is_err(), "{wrong}");
         }
     }
 }

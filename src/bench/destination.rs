@@ -18,7 +18,7 @@ use crate::loopback::{Acked, Arrival, Server, ServerOptions};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a benchmarked daemon.
-pub enum Destination {
+pub enum BenchDestination {
     /// A broker in this process.
     Broker(Server),
     /// A broker in the daemon's shard thread, which writes its counts to `report`.
@@ -29,7 +29,7 @@ pub enum Destination {
     },
 }
 
-impl Destination {
+impl BenchDestination {
     /// `dir` is the daemon's directory. With `each`, the latency of every message is recorded. With
     /// `discard`, a broker does not store the messages.
     pub fn open(
@@ -37,14 +37,14 @@ impl Destination {
         dir: &Path,
         each: bool,
         discard: bool,
-    ) -> Result<Destination, BenchError> {
+    ) -> Result<BenchDestination, BenchError> {
         Ok(match sink {
-            Sink::Null => Destination::InProcess { report: dir.join("report"), seen: None },
+            Sink::Null => BenchDestination::InProcess { report: dir.join("report"), seen: None },
             Sink::Loopback => {
                 let broker = Server::start(ServerOptions { discard, ..ServerOptions::default() });
                 let broker = broker.map_err(BenchError::machine("a broker"))?;
                 broker.control().watch_arrivals(each);
-                Destination::Broker(broker)
+                BenchDestination::Broker(broker)
             }
         })
     }
@@ -52,14 +52,14 @@ impl Destination {
     /// The address for the configuration; a dummy for the in-process broker.
     pub fn address(&self) -> SocketAddr {
         match self {
-            Destination::Broker(broker) => broker.address(),
-            Destination::InProcess { .. } => (Ipv4Addr::LOCALHOST, 1).into(),
+            BenchDestination::Broker(broker) => broker.address(),
+            BenchDestination::InProcess { .. } => (Ipv4Addr::LOCALHOST, 1).into(),
         }
     }
 
     /// Adds the arguments that this destination needs to the daemon's command line.
     pub fn arguments(&self, command: &mut Command, each: bool) {
-        if let Destination::InProcess { report, .. } = self {
+        if let BenchDestination::InProcess { report, .. } = self {
             command.arg("--bench-null-sink").arg(report);
             command.args(each.then_some("--bench-each-message"));
         }
@@ -68,8 +68,8 @@ impl Destination {
     /// The ack counts, possibly slightly out of date.
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match self {
-            Destination::Broker(broker) => Ok(broker.control().acked()),
-            Destination::InProcess { report, seen } => {
+            BenchDestination::Broker(broker) => Ok(broker.control().acked()),
+            BenchDestination::InProcess { report, seen } => {
                 if let Some((at, acked)) = seen
                     && at.elapsed() < POLL_INTERVAL
                 {
@@ -85,10 +85,10 @@ impl Destination {
     /// The final counts and any recorded latencies; to be called after the daemon has stopped.
     pub fn outcome(&self) -> Result<(Acked, Vec<Arrival>), BenchError> {
         match self {
-            Destination::Broker(broker) => {
+            BenchDestination::Broker(broker) => {
                 Ok((broker.control().acked(), broker.control().take_arrivals()))
             }
-            Destination::InProcess { report, .. } => {
+            BenchDestination::InProcess { report, .. } => {
                 read(report).map(|read| (read.acked, read.arrivals))
             }
         }

@@ -13,8 +13,8 @@ use super::error::BenchError;
 use super::latency::READ_TIMEOUT;
 use super::postgres::{DATABASE, USER};
 use super::procfs;
-use super::session::{Session, SessionError};
-use super::testbed::{Daemon, Input, Testbed};
+use super::session::{SessionError, SqlSession};
+use super::testbed::{CaptureDaemon, CaptureTestbed, RowInput};
 use crate::bench::process::Process;
 use crate::ingest::postgres_cdc::backlog::Backlog;
 use crate::pg_wire::Lsn;
@@ -42,36 +42,39 @@ pub struct Drained {
 }
 
 /// Drains `slot` with a daemon.
-pub fn ours(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
-    daemon(testbed, Input::Slot(slot))
+pub fn ours(testbed: &CaptureTestbed, slot: &str) -> Result<Drained, BenchError> {
+    daemon(testbed, RowInput::Slot(slot))
 }
 
 /// The same with `exactly_once`.
-pub fn exactly_once(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
-    daemon(testbed, Input::ExactlyOnce(slot))
+pub fn exactly_once(testbed: &CaptureTestbed, slot: &str) -> Result<Drained, BenchError> {
+    daemon(testbed, RowInput::ExactlyOnce(slot))
 }
 
 /// Polls the table with a daemon.
-pub fn polling(testbed: &Testbed) -> Result<Drained, BenchError> {
-    daemon(testbed, Input::Polling)
+pub fn polling(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
+    daemon(testbed, RowInput::Polling)
 }
 
 /// Takes the initial snapshot of the table with a daemon, whose slot stays behind.
-pub fn snapshot(testbed: &Testbed) -> Result<Drained, BenchError> {
-    daemon(testbed, Input::Snapshot)
+pub fn snapshot(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
+    daemon(testbed, RowInput::Snapshot)
 }
 
 /// When the clock of a run starts: without a slot, when its process was `started`.
-fn began(testbed: &Testbed, slot: Option<&str>, started: u64) -> Result<u64, BenchError> {
+fn began(testbed: &CaptureTestbed, slot: Option<&str>, started: u64) -> Result<u64, BenchError> {
     slot.map_or(Ok(started), |slot| testbed.decoding_began(slot))
 }
 
-fn daemon(testbed: &Testbed, input: Input<'_>) -> Result<Drained, BenchError> {
-    let slot =
-        if let Input::Slot(slot) | Input::ExactlyOnce(slot) = input { Some(slot) } else { None };
+fn daemon(testbed: &CaptureTestbed, input: RowInput<'_>) -> Result<Drained, BenchError> {
+    let slot = if let RowInput::Slot(slot) | RowInput::ExactlyOnce(slot) = input {
+        Some(slot)
+    } else {
+        None
+    };
     let started = now();
     let run = || {
-        let mut daemon = Daemon::start(testbed, input, false)?;
+        let mut daemon = CaptureDaemon::start(testbed, input, false)?;
         daemon.until_acked(&testbed.waiter, testbed.rows, "messages")?;
         let peak_memory = procfs::peak_memory(daemon.process.id());
         let cpu = daemon.stop()?.cpu;
@@ -84,7 +87,7 @@ fn daemon(testbed: &Testbed, input: Input<'_>) -> Result<Drained, BenchError> {
 }
 
 /// Drains `slot` with pg_recvlogical, over TCP to /dev/null.
-pub fn pg_recvlogical(testbed: &Testbed, slot: &str) -> Result<Drained, BenchError> {
+pub fn pg_recvlogical(testbed: &CaptureTestbed, slot: &str) -> Result<Drained, BenchError> {
     let mut command = client(testbed, "pg_recvlogical");
     command
         .args(["-S", slot, "--start", "-f", "/dev/null"])
@@ -94,14 +97,14 @@ pub fn pg_recvlogical(testbed: &Testbed, slot: &str) -> Result<Drained, BenchErr
 }
 
 /// Copies the table with psql, over TCP to /dev/null.
-pub fn psql(testbed: &Testbed) -> Result<Drained, BenchError> {
+pub fn psql(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
     let mut command = client(testbed, "psql");
     command.args(["-X", "-q", "-o", "/dev/null", "-c", "COPY public.events TO STDOUT"]);
     peer(testbed, ("psql", command), None)
 }
 
 /// A client program of Postgres, with the address of the server.
-fn client(testbed: &Testbed, program: &str) -> Command {
+fn client(testbed: &CaptureTestbed, program: &str) -> Command {
     let (address, mut command) = (testbed.cluster.address(), testbed.cluster.program(program));
     command.args(["-h", &address.ip().to_string(), "-p", &address.port().to_string()]);
     command.args(["-U", USER, "-d", DATABASE]);
@@ -110,7 +113,7 @@ fn client(testbed: &Testbed, program: &str) -> Command {
 
 /// Runs a client program to its end.
 fn peer(
-    testbed: &Testbed,
+    testbed: &CaptureTestbed,
     (name, command): (&'static str, Command),
     slot: Option<&str>,
 ) -> Result<Drained, BenchError> {
@@ -138,12 +141,12 @@ fn peer(
 
 /// CPU time of a thread that reads `slot` as the daemon does and discards the rows: the floor for a
 /// capture.
-pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
+pub fn bare(testbed: &CaptureTestbed, slot: &str) -> Result<Duration, BenchError> {
     let mut left = testbed.rows;
     let read = || {
         let before = procfs::thread_cpu();
         let mut session =
-            Session::connect_paced(testbed.cluster.address(), testbed.cluster.login(true))?;
+            SqlSession::connect_paced(testbed.cluster.address(), testbed.cluster.login(true))?;
         subscribe(&mut session, slot)?;
         let mut backlog = Backlog::default();
         testbed.waiter.until("the reader that only reads", || {
@@ -175,7 +178,7 @@ pub fn bare(testbed: &Testbed, slot: &str) -> Result<Duration, BenchError> {
 }
 
 /// Starts to stream `slot`. Reads then time out every [`READ_TIMEOUT`].
-pub fn subscribe(session: &mut Session, slot: &str) -> Result<(), SessionError> {
+pub fn subscribe(session: &mut SqlSession, slot: &str) -> Result<(), SessionError> {
     let options = [("proto_version", "1"), ("publication_names", "tidegate_bench")];
     session.stream(&start_replication_sql(slot, Lsn::INVALID, &options))?;
     session.wait_at_most(READ_TIMEOUT)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::drain::Drained;
-use super::latency::Latencies;
+use super::latency::CommitLatencies;
 use super::relay::few;
 use crate::cli::report;
 
@@ -16,21 +16,21 @@ pub const HEADING: &str = "median (least to most)";
 
 /// The measurements of tidegate or of its peer.
 #[derive(Clone, Debug, Default)]
-pub struct Side {
+pub struct SideMeasurements {
     pub runs: Vec<Drained>,
     /// From all rounds; empty if latency was not measured.
-    pub latencies: Latencies,
+    pub latencies: CommitLatencies,
 }
 
 /// The results of `bench capture`.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct CaptureFigures {
     /// Rows of the backlog.
     pub rows: u64,
     /// The daemon.
-    pub ours: Side,
+    pub ours: SideMeasurements,
     /// pg_recvlogical; the latencies are those of the greedy reader.
-    pub theirs: Side,
+    pub theirs: SideMeasurements,
     /// CPU time of the bare reader in each run.
     pub bare: Vec<Duration>,
 }
@@ -79,7 +79,7 @@ impl Spread {
     }
 }
 
-impl Side {
+impl SideMeasurements {
     pub fn rows_per_second(&self, rows: u64) -> Spread {
         Spread::of(self.runs.iter().map(|run| rows as f64 / run.elapsed.as_secs_f64()))
     }
@@ -103,10 +103,10 @@ impl Side {
     }
 }
 
-impl Figures {
+impl CaptureFigures {
     /// Rate and CPU time of tidegate relative to pg_recvlogical.
     fn ratios(&self) -> (f64, f64) {
-        let Figures { rows, ours, theirs, .. } = self;
+        let CaptureFigures { rows, ours, theirs, .. } = self;
         let speed = ours.rows_per_second(*rows).ratio(theirs.rows_per_second(*rows));
         (rounded(speed), rounded(ours.cpu(*rows).ratio(theirs.cpu(*rows))))
     }
@@ -132,11 +132,11 @@ impl Figures {
     /// The text report.
     pub fn text(&self) -> String {
         let rows = self.rows;
-        let line = |what: &str, digits: usize, of: &dyn Fn(&Side) -> Spread| {
+        let line = |what: &str, digits: usize, of: &dyn Fn(&SideMeasurements) -> Spread| {
             vec![what.to_owned(), of(&self.ours).shown(digits), of(&self.theirs).shown(digits)]
         };
         let latency = |percent: u32| {
-            let of = |side: &Side| or_dash(percentile(&side.latencies, percent));
+            let of = |side: &SideMeasurements| or_dash(percentile(&side.latencies, percent));
             vec![format!("commit to ack, p{percent} us"), of(&self.ours), of(&self.theirs)]
         };
         let sends =
@@ -203,10 +203,13 @@ mod tests {
 
     #[test]
     fn medians_and_ratios_are_those_of_the_runs() {
-        let figures = Figures {
+        let figures = CaptureFigures {
             rows: 100_000,
-            ours: Side { runs: vec![run(250, 20), run(500, 30), run(200, 10)], latencies: vec![] },
-            theirs: Side {
+            ours: SideMeasurements {
+                runs: vec![run(250, 20), run(500, 30), run(200, 10)],
+                latencies: vec![],
+            },
+            theirs: SideMeasurements {
                 runs: vec![run(500, 300), run(400, 100)],
                 latencies: (1..=1000).rev().collect(),
             },

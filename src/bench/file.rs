@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::json;
 
-use super::client::Endpoint;
+use super::client::ServerLogin;
 use super::error::BenchError;
 use super::figures::{MIB, Spread, json_report, text_report};
 use super::process::{Process, daemon_command};
-use super::route::{self, Acks};
+use super::route::{self, AckingDestination};
 use super::scratch::Scratch;
-use super::wait::Waiter;
+use super::wait::ConditionWaiter;
 use super::webhooks::{ROUTES, WHO, route_tables, webhook};
 use super::{finish, machine, procfs};
 use crate::bench::flags;
@@ -35,7 +35,7 @@ use crate::ingest::source::{Source, SourceError};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::loopback::{Server, ServerOptions};
 use crate::time::{Millis, Now};
-use crate::workers::file::Reader;
+use crate::workers::file::FileReader;
 
 /// How long the daemon may take for one run.
 const RUN_LIMIT: Duration = Duration::from_secs(600);
@@ -66,7 +66,7 @@ pub(crate) struct FileArgs {
 }
 
 /// One round. CPU times are seconds per million messages.
-struct Run {
+struct FileRound {
     line_cpu: f64,
     row_cpu: f64,
     daemon_cpu: f64,
@@ -75,9 +75,9 @@ struct Run {
 }
 
 /// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type Figure = (&'static str, &'static str, usize, fn(&Run) -> f64);
+type FileFigure = (&'static str, &'static str, usize, fn(&FileRound) -> f64);
 
-const FIGURES: [Figure; 6] = [
+const FIGURES: [FileFigure; 6] = [
     ("cpu_seconds_per_million", "CPU s per million lines", 3, |run| run.line_cpu),
     ("baseline_cpu_seconds_per_million", "CPU s per million rows", 3, |run| run.row_cpu),
     ("ratio", "ratio", 3, |run| run.line_cpu / run.row_cpu.max(f64::EPSILON)),
@@ -92,12 +92,12 @@ pub(crate) fn run(args: &FileArgs) -> Exit {
 }
 
 fn perform(args: &FileArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(RUN_LIMIT)?;
+    let waiter = ConditionWaiter::for_bench(RUN_LIMIT)?;
     let dir = Scratch::create("bench-file").map_err(BenchError::machine("a directory"))?;
     let path = dir.path().join("events.log");
     write_lines(&path, args).map_err(BenchError::machine("the file"))?;
     let round = |_| measure(&path, args.lines, &waiter);
-    let runs: Vec<Run> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
+    let runs: Vec<FileRound> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
     let spread = |of| Spread::of(runs.iter().map(of));
     if args.json {
         let mut report = json!({ "lines": args.lines, "size": args.size });
@@ -117,7 +117,7 @@ fn write_lines(path: &Path, args: &FileArgs) -> io::Result<()> {
     file.into_inner()?.sync_all()
 }
 
-fn measure(path: &Path, lines: u64, waiter: &Waiter) -> Result<Run, BenchError> {
+fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRound, BenchError> {
     let broker = Server::start(ServerOptions { discard: true, ..ServerOptions::default() });
     let broker = broker.map_err(BenchError::machine("a broker"))?;
     let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
@@ -127,7 +127,7 @@ fn measure(path: &Path, lines: u64, waiter: &Waiter) -> Result<Run, BenchError> 
         "[daemon]\nstate_dir = {}\nshards = 1\n\n{}\n\
          [sources.lines]\nkind = \"file\"\nto = \"sink\"\npaths = [{}]\n\n{}",
         quoted(dir.state_dir()),
-        Endpoint::local(broker.address()).config_table("sink"),
+        ServerLogin::local(broker.address()).config_table("sink"),
         quoted(glob.into()),
         route_tables("lines"),
     );
@@ -146,7 +146,7 @@ fn measure(path: &Path, lines: u64, waiter: &Waiter) -> Result<Run, BenchError> 
     let daemon_cpu = daemon.stop(WHO, "an orderly stop")?.cpu;
     expect_all(broker.control().acked().messages, lines)?;
     let per_million = |cpu: Duration| cpu.as_secs_f64() * 1e6 / lines as f64;
-    Ok(Run {
+    Ok(FileRound {
         line_cpu: per_million(line_cpu),
         row_cpu: per_million(row_cpu),
         daemon_cpu: per_million(daemon_cpu),
@@ -160,7 +160,7 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
     let refused = BenchError::Refused;
     let SourcePlan::File(files) = &plan.source else { return Err(refused("no file".into())) };
     let mut source = Files::new(files.clone(), None).map_err(|error| refused(error.to_string()))?;
-    let (mut reader, mut broker) = (Reader::new(files.clone()), Acks::default());
+    let (mut reader, mut broker) = (FileReader::new(files.clone()), AckingDestination::default());
     let mut producer = Producer::with_plan(plan.delivery.clone());
     producer.start(Millis(0));
     let (mut rng, mut actions) = (fastrand::Rng::with_seed(1), Vec::new());
@@ -192,7 +192,7 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
 /// Serves one request of the source, or else polls it. False when it has nothing more to do.
 fn step(
     source: &mut Files,
-    reader: &mut Reader,
+    reader: &mut FileReader,
     cx: &mut SourceCtx<'_>,
 ) -> Result<bool, SourceError> {
     let input = source.input();

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, rounded, text_report};
 use super::pace::{Latencies, Pace};
-use super::relay::{Brokers, Overrides, RUNS_WORTH, Setting, Shape, Upstream, Who};
-use super::wait::Waiter;
+use super::relay::{Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Upstream};
+use super::wait::ConditionWaiter;
 use crate::bench::finish;
 use crate::bench::flags;
 use crate::cli::Exit;
@@ -82,13 +82,13 @@ fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     }
     let setting = Setting { shape, shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
-    let waiter = Waiter::for_bench(Duration::from_secs(WAIT + args.seconds))?;
+    let waiter = ConditionWaiter::for_bench(Duration::from_secs(WAIT + args.seconds))?;
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
         let upstream = Upstream::open_on(brokers, setting.shape.clone(), None, Duration::ZERO)?;
         direct.push(pace.direct(&upstream, &waiter)?);
-        mirrored.push(pace.through(Who::Ours, &upstream, &setting, overrides, &waiter)?);
+        mirrored.push(pace.through(CopierKind::Ours, &upstream, &setting, overrides, &waiter)?);
     }
     Ok(match args.json {
         true => json(args, brokers, &direct, &mirrored).to_string(),

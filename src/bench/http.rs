@@ -25,8 +25,8 @@ use tokio::sync::oneshot;
 
 use super::error::BenchError;
 use super::figures::{MIB, Spread, json_report, text_report};
-use super::wait::Waiter;
-use super::webhooks::{ROUTES, Sender, WHO, WebhookTestbed, webhook};
+use super::wait::ConditionWaiter;
+use super::webhooks::{ROUTES, WHO, WebhookSender, WebhookTestbed, webhook};
 use super::{finish, machine, procfs};
 use crate::bench::flags;
 use crate::cli::{Exit, report};
@@ -65,14 +65,14 @@ pub(crate) struct HttpArgs {
 }
 
 /// The runs with one number of connections.
-struct Case {
+struct WebhookCase {
     connections: usize,
     requests: usize,
-    runs: Vec<Run>,
+    runs: Vec<WebhookRun>,
 }
 
 /// One run of the daemon and one of the baseline.
-struct Run {
+struct WebhookRun {
     rate: f64,
     baseline_rate: f64,
     cpu_seconds_per_million: f64,
@@ -80,9 +80,9 @@ struct Run {
 }
 
 /// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type Figure = (&'static str, &'static str, usize, fn(&Run) -> f64);
+type WebhookFigure = (&'static str, &'static str, usize, fn(&WebhookRun) -> f64);
 
-const FIGURES: [Figure; 5] = [
+const FIGURES: [WebhookFigure; 5] = [
     ("requests_per_second", "requests a second", 0, |run| run.rate),
     ("baseline_requests_per_second", "of the empty handler", 0, |run| run.baseline_rate),
     ("ratio", "ratio", 3, |run| run.rate / run.baseline_rate),
@@ -96,15 +96,15 @@ pub(crate) fn run(args: &HttpArgs) -> Exit {
 }
 
 fn perform(args: &HttpArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(START_LIMIT)?;
+    let waiter = ConditionWaiter::for_bench(START_LIMIT)?;
     raise_open_files().map_err(io::Error::other).map_err(BenchError::machine("open files"))?;
     let (baseline, _running) = start_baseline().map_err(BenchError::machine("the baseline"))?;
-    let case = |&connections: &u32| Case {
+    let case = |&connections: &u32| WebhookCase {
         connections: connections as usize,
         requests: args.requests as usize / if connections == 1 { 10 } else { 1 },
         runs: Vec::new(),
     };
-    let mut cases: Vec<Case> = args.connections.iter().map(case).collect();
+    let mut cases: Vec<WebhookCase> = args.connections.iter().map(case).collect();
     // Every round runs every case, so that other load on the host affects all of them.
     for _ in 0..args.runs {
         for case in &mut cases {
@@ -114,7 +114,7 @@ fn perform(args: &HttpArgs) -> Result<String, BenchError> {
     }
     let runs = args.runs as usize;
     if args.json {
-        let cases: Vec<Value> = cases.iter().map(Case::json).collect();
+        let cases: Vec<Value> = cases.iter().map(WebhookCase::json).collect();
         let report = json!({ "cases": cases, "size": args.size });
         return Ok(json_report(report, runs, machine(json!({}))).to_string());
     }
@@ -128,13 +128,13 @@ fn perform(args: &HttpArgs) -> Result<String, BenchError> {
     Ok(text_report(&report::table(&heads, &lines), runs))
 }
 
-impl Case {
+impl WebhookCase {
     fn measure(
         &self,
         size: usize,
         baseline: SocketAddr,
-        waiter: &Waiter,
-    ) -> Result<Run, BenchError> {
+        waiter: &ConditionWaiter,
+    ) -> Result<WebhookRun, BenchError> {
         let broker = ServerOptions { discard: true, ..ServerOptions::default() };
         // With room for connections that the sender has closed and the daemon has not.
         let keys = format!("max_connections = {}", 2 * self.connections + 16);
@@ -153,10 +153,10 @@ impl Case {
         let (acked, sent) = (testbed.broker().acked().messages, self.requests + requests.len());
         BenchError::check_count("messages that the broker acked", acked, sent as u64)?;
         let cpu_seconds_per_million = cpu.as_secs_f64() * 1e6 / self.requests as f64;
-        Ok(Run { rate, baseline_rate, cpu_seconds_per_million, peak_mib })
+        Ok(WebhookRun { rate, baseline_rate, cpu_seconds_per_million, peak_mib })
     }
 
-    fn spread(&self, of: fn(&Run) -> f64) -> Spread {
+    fn spread(&self, of: fn(&WebhookRun) -> f64) -> Spread {
         Spread::of(self.runs.iter().map(of))
     }
 
@@ -175,11 +175,11 @@ fn post(
     requests: &[Vec<u8>],
     connections: usize,
     count: usize,
-    waiter: &Waiter,
+    waiter: &ConditionWaiter,
 ) -> Result<f64, BenchError> {
     let failed = |why| BenchError::Server { address: address.to_string(), why };
     let connections = connections.min(count);
-    let senders = (0..connections).map(|_| Sender::connect(address));
+    let senders = (0..connections).map(|_| WebhookSender::connect(address));
     let mut senders = senders.collect::<io::Result<Vec<_>>>().map_err(failed)?;
     let begun = Instant::now();
     for turn in 0..count + connections {

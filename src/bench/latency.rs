@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use super::drain::{now, subscribe};
 use super::error::BenchError;
 use super::joined;
-use super::session::{Session, SessionError};
-use super::testbed::{Daemon, Input, Testbed, WHO};
+use super::session::{SessionError, SqlSession};
+use super::testbed::{CaptureDaemon, CaptureTestbed, RowInput, WHO};
 use super::workload::one_more;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::pg_wire::Lsn;
@@ -32,16 +32,16 @@ const SETTLE: Duration = Duration::from_millis(300);
 pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Microseconds for each counted transaction.
-pub type Latencies = Vec<u64>;
+pub type CommitLatencies = Vec<u64>;
 
 /// Commits rows for `span`, with ids starting at `from`, while a daemon reads `slot`.
 pub fn ours(
-    testbed: &Testbed,
+    testbed: &CaptureTestbed,
     slot: &str,
     span: Duration,
     from: u64,
-) -> Result<Latencies, BenchError> {
-    let mut daemon = Daemon::start(testbed, Input::Slot(slot), true)?;
+) -> Result<CommitLatencies, BenchError> {
+    let mut daemon = CaptureDaemon::start(testbed, RowInput::Slot(slot), true)?;
     let has_begun = || Ok(testbed.cluster.decoding_began(slot).is_some());
     testbed.waiter.while_running("the stream", WHO, &mut daemon.process, has_begun)?;
     std::thread::sleep(SETTLE);
@@ -57,12 +57,12 @@ pub fn ours(
 
 /// Like [`ours`], while the greedy reader reads `slot`.
 pub fn greedy(
-    testbed: &Testbed,
+    testbed: &CaptureTestbed,
     slot: &str,
     span: Duration,
     from: u64,
-) -> Result<Latencies, BenchError> {
-    let mut session = Session::connect(testbed.cluster.address(), testbed.cluster.login(true))?;
+) -> Result<CommitLatencies, BenchError> {
+    let mut session = SqlSession::connect(testbed.cluster.address(), testbed.cluster.login(true))?;
     subscribe(&mut session, slot)?;
     let wanted = Arc::new(AtomicU64::new(u64::MAX));
     let reader = std::thread::spawn({
@@ -85,8 +85,8 @@ pub fn greedy(
 }
 
 /// Commits single rows at [`RATE`] and returns their number.
-fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError> {
-    let mut session = Session::connect(testbed.cluster.address(), testbed.cluster.login(false))?;
+fn write(testbed: &CaptureTestbed, span: Duration, from: u64) -> Result<u64, BenchError> {
+    let mut session = SqlSession::connect(testbed.cluster.address(), testbed.cluster.login(false))?;
     let count = u64::from(RATE) * span.as_millis() as u64 / 1_000 + WARM_UP as u64;
     let begun = Instant::now();
     for number in 0..count {
@@ -99,8 +99,8 @@ fn write(testbed: &Testbed, span: Duration, from: u64) -> Result<u64, BenchError
     Ok(count)
 }
 
-fn read(mut session: Session, wanted: &AtomicU64) -> Result<Latencies, SessionError> {
-    let mut latencies = Latencies::new();
+fn read(mut session: SqlSession, wanted: &AtomicU64) -> Result<CommitLatencies, SessionError> {
+    let mut latencies = CommitLatencies::new();
     let mut end = Lsn::INVALID;
     while (latencies.len() as u64) < wanted.load(Ordering::Acquire) {
         let must_answer = session.next(|tag, body| {

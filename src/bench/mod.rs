@@ -99,7 +99,7 @@ pub(crate) enum Benchmark {
     /// Mirror two hot partitions on one shard, side by side with the same on two shards
     Placement(placement::PlacementArgs),
     /// Compare a copy with its original, side by side with the mirror that made it
-    Verify(verify::VerifyArgs),
+    Verify(verify::VerifyBenchArgs),
     /// Mirror with and without etcd, and time the takeovers among three daemons
     Coordination(relay::coordination::CoordinationArgs),
 }

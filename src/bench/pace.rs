@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use super::client::{Endpoint, send_request};
+use super::client::{ServerLogin, send_request};
 use super::drain::now;
 use super::error::BenchError;
 use super::joined;
 use super::producer::Producer;
-use super::relay::{Destination, Overrides, Setting, Side, Upstream, Who};
-use super::wait::Waiter;
+use super::relay::{CopierKind, Destination, Overrides, Setting, Side, Upstream};
+use super::wait::ConditionWaiter;
 use crate::loopback::ServerVersion;
 
 /// Microseconds of every counted message.
@@ -46,11 +46,11 @@ impl Pace {
     /// Produces at an empty `upstream` while a new copier runs.
     pub fn through(
         &self,
-        who: Who,
+        who: CopierKind,
         upstream: &Upstream,
         setting: &Setting,
         overrides: Overrides,
-        waiter: &Waiter,
+        waiter: &ConditionWaiter,
     ) -> Result<Latencies, BenchError> {
         let mut destination = upstream.destination()?;
         let mut side = Side::start_with(who, upstream, &destination, setting, overrides)?;
@@ -71,7 +71,11 @@ impl Pace {
     }
 
     /// Produces at a new destination of `upstream`, without a copier.
-    pub fn direct(&self, upstream: &Upstream, waiter: &Waiter) -> Result<Latencies, BenchError> {
+    pub fn direct(
+        &self,
+        upstream: &Upstream,
+        waiter: &ConditionWaiter,
+    ) -> Result<Latencies, BenchError> {
         let mut destination = upstream.destination()?;
         destination.watch();
         let server = (&destination.endpoint(), upstream.brokers.server_version);
@@ -94,7 +98,7 @@ impl Pace {
 
     fn produce(
         &self,
-        to: (&Endpoint, ServerVersion),
+        to: (&ServerLogin, ServerVersion),
         stream: &str,
         topic: &str,
     ) -> Result<u64, BenchError> {
@@ -113,7 +117,7 @@ impl Pace {
 
     fn produce_one(
         &self,
-        (endpoint, version): (&Endpoint, ServerVersion),
+        (endpoint, version): (&ServerLogin, ServerVersion),
         stream: &str,
         topic: &str,
         partition: u32,

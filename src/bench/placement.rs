@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
 
-use super::client::Endpoint;
+use super::client::ServerLogin;
 use super::drain::now;
 use super::error::BenchError;
 use super::figures::{Spread, json_report, rounded, text_report};
@@ -16,7 +16,7 @@ use super::process::{Process, daemon_command};
 use super::procfs::{self, ThreadTime};
 use super::relay::RUNS_WORTH;
 use super::scratch::Scratch;
-use super::wait::Waiter;
+use super::wait::ConditionWaiter;
 use super::{finish, flags, machine};
 use crate::cli::{Exit, report};
 use crate::loopback::{Fault, Message, Scope, Server, ServerOptions, Times};
@@ -68,13 +68,13 @@ pub(crate) struct PlacementArgs {
 }
 
 #[derive(Clone, Copy)]
-struct Case {
+struct PlacementCase {
     /// Megabytes per second for each hot partition; `None` for a backlog.
     rate: Option<u32>,
     round_trip_ms: u64,
 }
 
-struct Run {
+struct PlacementRun {
     megabytes_per_second: f64,
     /// The busier shard's percentages of the window.
     running: f64,
@@ -82,9 +82,9 @@ struct Run {
 }
 
 /// The JSON name and the heading of a figure, and its value in one run.
-type Figure = (&'static str, &'static str, fn(&Run) -> f64);
+type PlacementFigure = (&'static str, &'static str, fn(&PlacementRun) -> f64);
 
-const FIGURES: [Figure; 3] = [
+const FIGURES: [PlacementFigure; 3] = [
     ("megabytes_per_second", "MB/s", |run| run.megabytes_per_second),
     ("shard_running_percent", "running, %", |run| run.running),
     ("shard_waiting_percent", "waiting, %", |run| run.waiting),
@@ -96,19 +96,21 @@ pub(crate) fn run(args: &PlacementArgs) -> Exit {
 }
 
 fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(WAIT)?;
-    let delays = |rate| [0, args.round_trip].map(|round_trip_ms| Case { rate, round_trip_ms });
+    let waiter = ConditionWaiter::for_bench(WAIT)?;
+    let delays =
+        |rate| [0, args.round_trip].map(|round_trip_ms| PlacementCase { rate, round_trip_ms });
     let (mut cases, mut lines) = (Vec::new(), Vec::new());
     for case in [Some(args.rate), None].into_iter().flat_map(delays) {
         let mut runs = [Vec::new(), Vec::new()];
         for turn in 0..args.runs as usize {
             // The placements take turns at going first.
             for side in [turn % 2, 1 - turn % 2] {
-                let mut testbed = Testbed::start(case, PLACEMENTS[side].1, &waiter)?;
+                let mut testbed = MirrorTestbed::start(case, PLACEMENTS[side].1, &waiter)?;
                 runs[side].push(testbed.measure(Duration::from_millis(args.window), &waiter)?);
             }
         }
-        let rate = |runs: &[Run]| Spread::of(runs.iter().map(|run| run.megabytes_per_second));
+        let rate =
+            |runs: &[PlacementRun]| Spread::of(runs.iter().map(|run| run.megabytes_per_second));
         let ratio = rounded(rate(&runs[0]).ratio(rate(&runs[1])));
         let mut object =
             json!({ "rate": case.rate, "round_trip_ms": case.round_trip_ms, "ratio": ratio });
@@ -136,17 +138,21 @@ fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
 }
 
 /// A running mirror between two built-in brokers.
-struct Testbed {
+struct MirrorTestbed {
     daemon: Process,
-    producer: Producer,
+    producer: UpstreamProducer,
     down: Server,
     // Dropped after the process.
     _dir: Scratch,
 }
 
-impl Testbed {
+impl MirrorTestbed {
     /// Returns once every partition has been copied from.
-    fn start(case: Case, hot: [u32; 2], waiter: &Waiter) -> Result<Testbed, BenchError> {
+    fn start(
+        case: PlacementCase,
+        hot: [u32; 2],
+        waiter: &ConditionWaiter,
+    ) -> Result<MirrorTestbed, BenchError> {
         let (up, down) = (broker(case, false)?, broker(case, true)?);
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let config = format!(
@@ -154,20 +160,24 @@ impl Testbed {
              from = \"up\"\nto = \"down\"\n\
              include = [{{ stream = {STREAM:?}, topic = {TOPIC:?} }}]\n",
             toml::Value::from(dir.state_dir().display().to_string()),
-            Endpoint::local(up.address()).config_table("up"),
-            Endpoint::local(down.address()).config_table("down"),
+            ServerLogin::local(up.address()).config_table("up"),
+            ServerLogin::local(down.address()).config_table("down"),
         );
-        let producer = Producer::new(up, hot, case.rate);
+        let producer = UpstreamProducer::new(up, hot, case.rate);
         (0..PARTITIONS).try_for_each(|partition| producer.write_one(partition))?;
         let file = dir.write_private("tidegate.toml", &config);
         let daemon = file.and_then(|file| daemon_command(&file)).and_then(Process::spawn);
         let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
         let is_running = || Ok(down.control().acked().messages >= u64::from(PARTITIONS));
         waiter.while_running("the first messages", WHO, &mut daemon, is_running)?;
-        Ok(Testbed { daemon, producer, down, _dir: dir })
+        Ok(MirrorTestbed { daemon, producer, down, _dir: dir })
     }
 
-    fn measure(&mut self, window: Duration, waiter: &Waiter) -> Result<Run, BenchError> {
+    fn measure(
+        &mut self,
+        window: Duration,
+        waiter: &ConditionWaiter,
+    ) -> Result<PlacementRun, BenchError> {
         self.produce(window / 4, waiter)?;
         let (begun, acked, before) = (Instant::now(), self.acked(), self.shard_times());
         self.produce(window, waiter)?;
@@ -178,13 +188,13 @@ impl Testbed {
         let busier = times.max_by_key(|time| time.running).unwrap_or_default();
         let percent = |time: Duration| 100.0 * time.as_secs_f64() / seconds;
         let (running, waiting) = (percent(busier.running), percent(busier.waiting));
-        Ok(Run { megabytes_per_second, running, waiting })
+        Ok(PlacementRun { megabytes_per_second, running, waiting })
     }
 
     /// Writes for `time`, and then until a hot record's worth of messages has been acked.
-    fn produce(&mut self, time: Duration, waiter: &Waiter) -> Result<(), BenchError> {
+    fn produce(&mut self, time: Duration, waiter: &ConditionWaiter) -> Result<(), BenchError> {
         let (begun, before) = (Instant::now(), self.acked());
-        let Testbed { daemon, producer, down, .. } = self;
+        let MirrorTestbed { daemon, producer, down, .. } = self;
         waiter.while_running("the hot partitions", WHO, daemon, || {
             let acked = down.control().acked().messages;
             producer.tick(acked)?;
@@ -203,7 +213,7 @@ impl Testbed {
 }
 
 /// A broker with the empty topic. With `discard`, it checks messages and does not store them.
-fn broker(case: Case, discard: bool) -> Result<Server, BenchError> {
+fn broker(case: PlacementCase, discard: bool) -> Result<Server, BenchError> {
     let options = ServerOptions { discard, ..ServerOptions::default() };
     let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
     broker.control().create_topic(STREAM, TOPIC, PARTITIONS);
@@ -215,7 +225,7 @@ fn broker(case: Case, discard: bool) -> Result<Server, BenchError> {
 }
 
 /// Writes the upstream topic.
-struct Producer {
+struct UpstreamProducer {
     up: Server,
     hot: [u32; 2],
     rate: Option<u32>,
@@ -226,8 +236,8 @@ struct Producer {
     ticks: Option<(Instant, Instant)>,
 }
 
-impl Producer {
-    fn new(up: Server, hot: [u32; 2], rate: Option<u32>) -> Producer {
+impl UpstreamProducer {
+    fn new(up: Server, hot: [u32; 2], rate: Option<u32>) -> UpstreamProducer {
         let payload = Bytes::from(vec![b'x'; SIZE]);
         let message = |id: u64| Message {
             id: id.into(),
@@ -236,7 +246,7 @@ impl Producer {
             user_headers: Bytes::new(),
         };
         let record = (1..=RECORD).map(message).collect();
-        Producer { up, hot, rate, record, written: 0, ticks: None }
+        UpstreamProducer { up, hot, rate, record, written: 0, ticks: None }
     }
 
     /// If a tick is due, writes the hot records that are due and one message to any partition.

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::capture::{Sink, waiter_for};
 use super::error::BenchError;
-use super::figures::{HEADING, MIB, Side, Spread, rounded};
+use super::figures::{HEADING, MIB, SideMeasurements, Spread, rounded};
 use super::null_sink::SLOTS;
-use super::testbed::Testbed;
+use super::testbed::CaptureTestbed;
 use super::workload::Workload;
 use super::{drain, finish, listed, machine, name_of, postgres, progress};
 use crate::cli::{Exit, report};
@@ -53,13 +53,13 @@ fn perform(args: &PollArgs) -> Result<String, BenchError> {
     let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
     let slots: Vec<String> = (0..args.runs).map(|run| format!("{SLOTS}a{run}")).collect();
     let load = (Workload::Bulk, args.sink);
-    let mut testbed = Testbed::start(bin, load, rows, &slots, 0, waiter_for(rows)?)?;
+    let mut testbed = CaptureTestbed::start(bin, load, rows, &slots, 0, waiter_for(rows)?)?;
     // Otherwise the first reader would pay for the hint bits.
     testbed.session.query("VACUUM ANALYZE public.events")?;
     let version = testbed.session.value("SHOW server_version")?;
     let machine = machine(json!({ "postgres": version }));
     progress(args.json, format!("machine: {}", listed(&machine)));
-    let mut sides: [Side; 3] = Default::default();
+    let mut sides: [SideMeasurements; 3] = Default::default();
     for (run, slot) in slots.iter().enumerate() {
         for side in (0..SIDES.len()).map(|turn| (run + turn) % SIDES.len()) {
             sides[side].runs.push(match side {
@@ -68,7 +68,8 @@ fn perform(args: &PollArgs) -> Result<String, BenchError> {
                 _ => drain::ours(&testbed, slot)?,
             });
         }
-        let elapsed = |side: &Side| side.runs.last().map_or(Duration::ZERO, |run| run.elapsed);
+        let elapsed =
+            |side: &SideMeasurements| side.runs.last().map_or(Duration::ZERO, |run| run.elapsed);
         let [ours, psql, _] = sides.each_ref().map(elapsed);
         progress(args.json, format!("run {}: {ours:.2?}, psql {psql:.2?}", run + 1));
     }
@@ -82,8 +83,8 @@ fn perform(args: &PollArgs) -> Result<String, BenchError> {
 }
 
 /// Adds the figures to the JSON `result`, and returns them as text.
-fn add_figures(sides: &[Side; 3], rows: u64, result: &mut Value) -> String {
-    let of = |figure: &dyn Fn(&Side) -> Spread| sides.each_ref().map(figure);
+fn add_figures(sides: &[SideMeasurements; 3], rows: u64, result: &mut Value) -> String {
+    let of = |figure: &dyn Fn(&SideMeasurements) -> Spread| sides.each_ref().map(figure);
     let (rate, cpu) = (of(&|side| side.rows_per_second(rows)), of(&|side| side.cpu(rows)));
     let memory = of(&|side| Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB)));
     let mut lines = Vec::new();

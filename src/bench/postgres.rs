@@ -204,7 +204,7 @@ impl Cluster {
         fs::set_permissions(dir.path(), open).map_err(machine("permissions"))?;
         let bin = reachable(bin, dir.path(), owner).map_err(machine("copying the server"))?;
         let password = format!("{:016x}{:016x}", fastrand::u64(..), fastrand::u64(..));
-        let files = Files { dir: &dir, bin: &bin, owner };
+        let files = ServerFiles { dir: &dir, bin: &bin, owner };
         files.init(&password, settings)?;
         for _ in 0..PORTS {
             let address = free_port().map_err(machine("a free port"))?;
@@ -281,13 +281,13 @@ fn began(log: &str, slot: &str) -> Option<u64> {
     Some(seconds.parse::<u64>().ok()? * 1_000_000 + millis * 1_000)
 }
 
-struct Files<'a> {
+struct ServerFiles<'a> {
     dir: &'a Scratch,
     bin: &'a Path,
     owner: Option<Owner>,
 }
 
-impl Files<'_> {
+impl ServerFiles<'_> {
     fn data(&self) -> PathBuf {
         self.dir.path().join("data")
     }

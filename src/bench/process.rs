@@ -46,7 +46,7 @@ pub enum Signal {
 #[derive(Debug)]
 pub struct Process {
     pid: u32,
-    lines: Lines,
+    lines: OutputLines,
     readers: Vec<JoinHandle<()>>,
     ended: Option<Ended>,
 }
@@ -59,7 +59,7 @@ impl Process {
         command.process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
-        let lines = Lines::default();
+        let lines = OutputLines::default();
         let stdout = child.stdout.take().map(|output| lines.collect(output));
         let stderr = child.stderr.take().map(|output| lines.collect(output));
         let readers = stdout.into_iter().chain(stderr).collect();
@@ -165,9 +165,9 @@ impl Drop for Process {
 
 /// The lines of standard output and standard error, interleaved.
 #[derive(Clone, Debug, Default)]
-struct Lines(Arc<Mutex<VecDeque<String>>>);
+struct OutputLines(Arc<Mutex<VecDeque<String>>>);
 
-impl Lines {
+impl OutputLines {
     fn locked(&self) -> MutexGuard<'_, VecDeque<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

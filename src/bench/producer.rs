@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::client::{Client, Endpoint, Socket, dial};
+use super::client::{BenchClient, BlockingSocket, ServerLogin, dial};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::encode::{Envelope, Outgoing};
@@ -14,19 +14,19 @@ use crate::iggy_wire::v010::{self, PollLimits, Stamps};
 use crate::loopback::ServerVersion;
 
 pub(super) enum Producer {
-    V09(Box<Client>),
-    V010(Box<Socket>, Stamps),
+    V09(Box<BenchClient>),
+    V010(Box<BlockingSocket>, Stamps),
 }
 
 impl Producer {
     /// Dials and logs in, for sends to this stream, topic and partition.
     pub fn connect(
-        endpoint: &Endpoint,
+        endpoint: &ServerLogin,
         version: ServerVersion,
         (stream, topic, partition): (&str, &str, u32),
     ) -> io::Result<Producer> {
         if version == ServerVersion::V0_9 {
-            return Ok(Producer::V09(Box::new(Client::connect(endpoint)?)));
+            return Ok(Producer::V09(Box::new(BenchClient::connect(endpoint)?)));
         }
         let mut socket = dial(endpoint)?;
         let mut envelope = Envelope { client: fastrand::u128(1 << 64..), session: 0, number: 0 };
@@ -58,7 +58,7 @@ impl Producer {
 }
 
 /// Writes a request and returns the payload of its reply. A refusal is an error.
-fn exchange(socket: &mut Socket, request: &Outgoing) -> io::Result<Bytes> {
+fn exchange(socket: &mut BlockingSocket, request: &Outgoing) -> io::Result<Bytes> {
     request.parts().try_for_each(|part| socket.write_all(part))?;
     let mut header = [0; HEADER_LEN];
     socket.read_exact(&mut header)?;

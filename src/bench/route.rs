@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::error::BenchError;
 use super::figures::{Spread, rounded};
-use super::rows::Rows;
+use super::rows::RowWorkload;
 use super::{finish, procfs};
 use crate::cli::Exit;
 use crate::cli::report;
@@ -50,7 +50,7 @@ pub struct RouteArgs {
 }
 
 /// One run.
-pub(super) struct Ran {
+pub(super) struct RoutingRun {
     elapsed: Duration,
     pub cpu: Duration,
     sends: u64,
@@ -62,9 +62,12 @@ pub fn run(args: &RouteArgs) -> Exit {
 }
 
 fn perform(args: &RouteArgs) -> Result<String, BenchError> {
-    let case =
-        |&destinations: &u32| Case { destinations, rows: args.rows as f64, runs: Vec::new() };
-    let mut cases: Vec<Case> = args.destinations.iter().map(case).collect();
+    let case = |&destinations: &u32| RoutingCase {
+        destinations,
+        rows: args.rows as f64,
+        runs: Vec::new(),
+    };
+    let mut cases: Vec<RoutingCase> = args.destinations.iter().map(case).collect();
     // Every round runs every case, so that other load on the host affects all of them.
     for _ in 0..args.runs {
         for case in &mut cases {
@@ -81,11 +84,11 @@ fn perform(args: &RouteArgs) -> Result<String, BenchError> {
     );
     if !args.json {
         let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
-        let table = report::table(&heads, &cases.iter().map(Case::line).collect::<Vec<_>>());
+        let table = report::table(&heads, &cases.iter().map(RoutingCase::line).collect::<Vec<_>>());
         return Ok(format!("{table}ratio: rows a second {}", ratio.shown(3)));
     }
     let report = json!({
-        "cases": cases.iter().map(Case::json).collect::<Vec<_>>(),
+        "cases": cases.iter().map(RoutingCase::json).collect::<Vec<_>>(),
         "ratio": {
             "rows_per_second": rounded(ratio.median),
             "spread": [rounded(ratio.least), rounded(ratio.most)],
@@ -99,13 +102,13 @@ fn perform(args: &RouteArgs) -> Result<String, BenchError> {
 }
 
 /// The runs with one number of destinations.
-struct Case {
+struct RoutingCase {
     destinations: u32,
     rows: f64,
-    runs: Vec<Ran>,
+    runs: Vec<RoutingRun>,
 }
 
-impl Case {
+impl RoutingCase {
     /// Rows a second, CPU seconds per million rows, and the sends of a run.
     fn figures(&self) -> (Spread, Spread, u64) {
         let speed = self.runs.iter().map(|run| self.rows / run.elapsed.as_secs_f64());
@@ -130,11 +133,11 @@ impl Case {
 }
 
 /// One run: all rows through a fresh capture.
-pub(super) fn measure(destinations: u32, rows: u64) -> Result<Ran, BenchError> {
+pub(super) fn measure(destinations: u32, rows: u64) -> Result<RoutingRun, BenchError> {
     let plan = plan(destinations)?;
     let mut press = RoutingBenchmark::new(&plan);
-    let mut source = Rows::new(destinations);
-    let mut broker = Acks::default();
+    let mut source = RowWorkload::new(destinations);
+    let mut broker = AckingDestination::default();
     broker.serve(&mut press);
     let (started, cpu) = (Instant::now(), procfs::thread_cpu());
     let mut left = rows;
@@ -152,17 +155,17 @@ pub(super) fn measure(destinations: u32, rows: u64) -> Result<Ran, BenchError> {
         let what = "messages that were acked".to_owned();
         return Err(BenchError::Different { what, seen: acked, expected: rows });
     }
-    Ok(Ran { elapsed, cpu, sends: broker.sends })
+    Ok(RoutingRun { elapsed, cpu, sends: broker.sends })
 }
 
 /// A destination that has every topic and acks every message.
 #[derive(Default)]
-pub(super) struct Acks {
+pub(super) struct AckingDestination {
     sends: u64,
     offset: u64,
 }
 
-impl Acks {
+impl AckingDestination {
     fn serve(&mut self, press: &mut RoutingBenchmark) {
         while let Some(ask) = press.next(Millis(0)) {
             press.answer(Millis(0), ask.token, self.answer(ask.request));
@@ -201,9 +204,15 @@ fn topic_info(name: &str) -> TopicInfo {
 /// The plan of a capture that routes by two columns to `destinations` topics.
 fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
     let names: Vec<String> = (0..destinations)
-        .map(|n| format!("{{ stream = \"{}\", topic = \"{}\" }}", Rows::STREAM, Rows::topic(n)))
+        .map(|n| {
+            format!(
+                "{{ stream = \"{}\", topic = \"{}\" }}",
+                RowWorkload::STREAM,
+                RowWorkload::topic(n)
+            )
+        })
         .collect();
-    let stream = Rows::STREAM;
+    let stream = RowWorkload::STREAM;
     let text = format!(
         "[daemon]\nstate_dir = \"/nowhere\"\n\n\
          [clusters.sink]\naddress = \"127.0.0.1:1\"\nusername = \"iggy\"\npassword = \"iggy\"\n\n\
@@ -214,7 +223,7 @@ fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
          default_stream = \"{stream}\"\ndefault_topic = \"{}\"\n\n\
          [sources.bench.routing.admission]\nmode = \"allowlist\"\nmax_destinations = 4096\n\
          allowlist = [ {} ]\n",
-        Rows::topic(0),
+        RowWorkload::topic(0),
         names.join(", "),
     );
     let plan = Config::parse(&text, "bench", &SystemSecrets);

@@ -15,7 +15,7 @@ const COLUMNS: [(&str, u32); 4] =
 const STEP: u64 = 1 << 20;
 
 /// Transactions of one table.
-pub struct Rows {
+pub struct RowWorkload {
     destinations: u32,
     /// CopyData messages of one transaction.
     bytes: Vec<u8>,
@@ -26,7 +26,7 @@ pub struct Rows {
     lsn: u64,
 }
 
-impl Rows {
+impl RowWorkload {
     /// Stream of every destination.
     pub const STREAM: &str = "acme";
 
@@ -36,8 +36,9 @@ impl Rows {
     }
 
     /// Rows that go to `destinations` topics in round robin.
-    pub fn new(destinations: u32) -> Rows {
-        let mut rows = Rows { destinations, bytes: Vec::new(), places: [0; 3], rows: 0, lsn: STEP };
+    pub fn new(destinations: u32) -> RowWorkload {
+        let mut rows =
+            RowWorkload { destinations, bytes: Vec::new(), places: [0; 3], rows: 0, lsn: STEP };
         rows.make(ROWS, true);
         rows
     }
@@ -71,7 +72,7 @@ impl Rows {
         }
         let mut tuple = TupleBuilder::new();
         for number in 0..rows {
-            let topic = Rows::topic(number % self.destinations);
+            let topic = RowWorkload::topic(number % self.destinations);
             let payload = format!(
                 "{{\"user\": {number}, \"trace\": \"{:032x}\", \"amount\": {}.5, \"source\": \
                  \"web\", \"currency\": \"EUR\", \"campaign\": \"early autumn sale\"}}",
@@ -80,7 +81,7 @@ impl Rows {
             );
             tuple.clear();
             let id = (10_000_000 + number).to_string();
-            for text in [&id, &topic, Rows::STREAM, &payload] {
+            for text in [&id, &topic, RowWorkload::STREAM, &payload] {
                 tuple.text(text.as_bytes()).expect("a short value");
             }
             copy_data(&mut out, |body| {

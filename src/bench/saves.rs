@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::figures::{HEADING, Spread, json_report, text_report};
 use super::pace::{Latencies, histogram};
-use super::relay::{Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream, Who};
-use super::wait::Waiter;
+use super::relay::{CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream};
+use super::wait::ConditionWaiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
 use crate::bench::flags;
 use crate::bench::scratch::Scratch;
@@ -60,7 +60,7 @@ pub struct CommitArgs {
 }
 
 /// One run.
-struct Run {
+struct SaveRun {
     elapsed: Duration,
     latencies: Latencies,
     direct: bool,
@@ -73,7 +73,7 @@ pub fn run(args: &CommitArgs) -> Exit {
 }
 
 fn perform(args: &CommitArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(WAIT)?;
+    let waiter = ConditionWaiter::for_bench(WAIT)?;
     let (mut alone, mut loaded) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
@@ -87,7 +87,7 @@ fn perform(args: &CommitArgs) -> Result<String, BenchError> {
 }
 
 /// Runs consecutive saves on a thread with a shard's runtime.
-fn saves(args: &CommitArgs) -> Result<Run, BenchError> {
+fn saves(args: &CommitArgs) -> Result<SaveRun, BenchError> {
     let dir = match &args.dir {
         Some(dir) => Scratch::create_in(dir, "bench-commit"),
         None => Scratch::create("bench-commit"),
@@ -98,7 +98,7 @@ fn saves(args: &CommitArgs) -> Result<Run, BenchError> {
     joined(work.join()).map_err(BenchError::machine("a save"))
 }
 
-fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Run> {
+fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<SaveRun> {
     let runtimes = Runtimes::from_environment().map_err(io::Error::other)?;
     let (mut runtime, _) = runtimes.build()?;
     let faults = FileFaults::from_env().map_err(io::Error::other)?;
@@ -116,18 +116,18 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<Run> {
             let took = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
             latencies.saturating_record(took);
         }
-        Ok(Run { elapsed: begun.elapsed(), latencies, direct: dir.is_direct(), bytes })
+        Ok(SaveRun { elapsed: begun.elapsed(), latencies, direct: dir.is_direct(), bytes })
     })
 }
 
 /// Runs [`saves`] while a mirror copies; fails if the mirror made no progress.
-fn under_load(args: &CommitArgs, waiter: &Waiter) -> Result<Run, BenchError> {
+fn under_load(args: &CommitArgs, waiter: &ConditionWaiter) -> Result<SaveRun, BenchError> {
     let setting = Setting { shape: LOAD, ..Setting::usual() };
     let mut upstream = Upstream::open(LOAD, None, Duration::ZERO)?;
     upstream.fill(AHEAD)?;
     let mut destination = upstream.destination()?;
     let mut side = Side::start_with(
-        Who::Ours,
+        CopierKind::Ours,
         &upstream,
         &destination,
         &setting,
@@ -188,16 +188,16 @@ fn state(feeds: u32) -> SourceState {
     }
 }
 
-fn rate(runs: &[Run]) -> Spread {
+fn rate(runs: &[SaveRun]) -> Spread {
     Spread::of(runs.iter().map(|run| run.latencies.len() as f64 / run.elapsed.as_secs_f64()))
 }
 
-fn latency(runs: &[Run], percent: f64) -> Spread {
+fn latency(runs: &[SaveRun], percent: f64) -> Spread {
     Spread::of(runs.iter().map(|run| run.latencies.value_at_percentile(percent) as f64))
 }
 
-fn json(args: &CommitArgs, alone: &[Run], loaded: &[Run]) -> Value {
-    let side = |runs: &[Run]| {
+fn json(args: &CommitArgs, alone: &[SaveRun], loaded: &[SaveRun]) -> Value {
+    let side = |runs: &[SaveRun]| {
         let mut side = json!({
             "saves": runs.iter().map(|run| run.latencies.len()).sum::<u64>(),
             "max_us": runs.iter().map(|run| run.latencies.max()).max(),
@@ -215,8 +215,8 @@ fn json(args: &CommitArgs, alone: &[Run], loaded: &[Run]) -> Value {
     json_report(report, args.runs as usize, super::machine(settings))
 }
 
-fn text(alone: &[Run], loaded: &[Run]) -> String {
-    let line = |what: &str, of: fn(&[Run]) -> Spread| {
+fn text(alone: &[SaveRun], loaded: &[SaveRun]) -> String {
+    let line = |what: &str, of: fn(&[SaveRun]) -> Spread| {
         vec![what.to_owned(), of(alone).shown(0), of(loaded).shown(0)]
     };
     let lines = [

@@ -36,7 +36,7 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// The read timeout of [`Session::wait_at_most`] expired.
+    /// The read timeout of [`SqlSession::wait_at_most`] expired.
     pub fn is_timeout(&self) -> bool {
         let quiet = [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut];
         matches!(self, SessionError::Io(error) if quiet.contains(&error.kind()))
@@ -45,7 +45,7 @@ impl SessionError {
 
 /// An open session.
 #[derive(Debug)]
-pub struct Session {
+pub struct SqlSession {
     socket: TcpStream,
     buffer: Vec<u8>,
     /// The bytes that were read but not yet consumed.
@@ -54,30 +54,30 @@ pub struct Session {
     paced: Option<(Coalescer, Instant)>,
 }
 
-impl Session {
+impl SqlSession {
     /// Connects and logs in.
-    pub fn connect(address: SocketAddr, config: StartupConfig) -> Result<Session, SessionError> {
-        Session::log_in(TcpStream::connect(address)?, config, None)
+    pub fn connect(address: SocketAddr, config: StartupConfig) -> Result<SqlSession, SessionError> {
+        SqlSession::log_in(TcpStream::connect(address)?, config, None)
     }
 
-    /// Like [`Session::connect`], for a reader that pauses between reads as the daemon does.
+    /// Like [`SqlSession::connect`], for a reader that pauses between reads as the daemon does.
     pub fn connect_paced(
         address: SocketAddr,
         config: StartupConfig,
-    ) -> Result<Session, SessionError> {
+    ) -> Result<SqlSession, SessionError> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_recv_buffer_size(HOST_BUFFER)?;
         socket.connect(&address.into())?;
-        Session::log_in(socket.into(), config, Some((Coalescer::new(true), Instant::now())))
+        SqlSession::log_in(socket.into(), config, Some((Coalescer::new(true), Instant::now())))
     }
 
     fn log_in(
         socket: TcpStream,
         config: StartupConfig,
         paced: Option<(Coalescer, Instant)>,
-    ) -> Result<Session, SessionError> {
+    ) -> Result<SqlSession, SessionError> {
         socket.set_nodelay(true)?;
-        let mut session = Session { socket, buffer: vec![0; READ], unread: 0..0, paced };
+        let mut session = SqlSession { socket, buffer: vec![0; READ], unread: 0..0, paced };
         let mut startup = Startup::new(config);
         let mut step = startup.begin();
         loop {
@@ -119,7 +119,7 @@ impl Session {
         }
     }
 
-    /// How long [`Session::next`] waits for bytes before it fails with `TimedOut`.
+    /// How long [`SqlSession::next`] waits for bytes before it fails with `TimedOut`.
     pub fn wait_at_most(&self, limit: Duration) -> Result<(), SessionError> {
         Ok(self.socket.set_read_timeout(Some(limit))?)
     }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::capture::{Sink, waiter_for};
 use super::error::BenchError;
-use super::figures::{HEADING, MIB, Side, Spread, json_report, rounded, text_report};
-use super::testbed::Testbed;
+use super::figures::{HEADING, MIB, SideMeasurements, Spread, json_report, rounded, text_report};
+use super::testbed::CaptureTestbed;
 use super::workload::Workload;
 use super::{drain, finish, listed, machine, postgres, procfs, progress};
 use crate::cli::{Exit, report};
@@ -48,14 +48,14 @@ fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
     let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
     progress(args.json, format!("writing {rows} rows"));
     let load = (Workload::Bulk, Sink::Loopback);
-    let mut testbed = Testbed::start(bin, load, rows, &[], 1, waiter_for(rows)?)?;
+    let mut testbed = CaptureTestbed::start(bin, load, rows, &[], 1, waiter_for(rows)?)?;
     // Otherwise the first reader would pay for the hint bits.
     testbed.session.query("VACUUM ANALYZE public.events")?;
     testbed.session.query("CHECKPOINT")?;
     let version = testbed.session.value("SHOW server_version")?;
     let machine = machine(json!({ "postgres": version }));
     progress(args.json, format!("machine: {}", listed(&machine)));
-    let mut figures = Figures { rows, ..Figures::default() };
+    let mut figures = SnapshotFigures { rows, ..SnapshotFigures::default() };
     for run in 0..args.runs {
         for is_ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
             match is_ours {
@@ -63,7 +63,8 @@ fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
                 false => figures.psql.runs.push(drain::psql(&testbed)?),
             }
         }
-        let elapsed = |side: &Side| side.runs.last().map_or(Duration::ZERO, |run| run.elapsed);
+        let elapsed =
+            |side: &SideMeasurements| side.runs.last().map_or(Duration::ZERO, |run| run.elapsed);
         let (ours, psql) = (elapsed(&figures.ours), elapsed(&figures.psql));
         progress(args.json, format!("run {}: {ours:.2?}, psql {psql:.2?}", run + 1));
     }
@@ -75,15 +76,15 @@ fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
 }
 
 #[derive(Default)]
-struct Figures {
+struct SnapshotFigures {
     rows: u64,
-    ours: Side,
-    psql: Side,
+    ours: SideMeasurements,
+    psql: SideMeasurements,
     broker_cpu: Vec<Duration>,
 }
 
-impl Figures {
-    fn run_daemon(&mut self, testbed: &mut Testbed) -> Result<(), BenchError> {
+impl SnapshotFigures {
+    fn run_daemon(&mut self, testbed: &mut CaptureTestbed) -> Result<(), BenchError> {
         let before = other_threads_cpu();
         self.ours.runs.push(drain::snapshot(testbed)?);
         self.broker_cpu.push(other_threads_cpu().saturating_sub(before));
@@ -96,7 +97,9 @@ impl Figures {
     /// The figures as JSON and as text.
     fn report(&self) -> (Value, String) {
         let rows = self.rows;
-        let of = |figure: &dyn Fn(&Side) -> Spread| [&self.ours, &self.psql].map(figure).to_vec();
+        let of = |figure: &dyn Fn(&SideMeasurements) -> Spread| {
+            [&self.ours, &self.psql].map(figure).to_vec()
+        };
         let rate = of(&|side| side.rows_per_second(rows));
         let ratio = rounded(rate[0].ratio(rate[1]));
         let server = of(&|side| side.server_cpu(rows));

@@ -1,18 +1,18 @@
-//! The setup of `bench capture`: a Postgres server with a backlog of changes ([`Testbed`]), and for
-//! each run a new daemon with its own destination and directory ([`Daemon`]).
+//! The setup of `bench capture`: a Postgres server with a backlog of changes ([`CaptureTestbed`]),
+//! and for each run a new daemon with its own destination and directory ([`CaptureDaemon`]).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::capture::Sink;
-use super::client::Endpoint;
-use super::destination::Destination;
+use super::client::ServerLogin;
+use super::destination::BenchDestination;
 use super::error::BenchError;
 use super::postgres::{Cluster, DATABASE, USER};
 use super::procfs;
-use super::session::Session;
-use super::wait::Waiter;
+use super::session::SqlSession;
+use super::wait::ConditionWaiter;
 use super::workload::{DESTINATIONS, Workload};
 use crate::bench::process::{Ended, Process, daemon_command};
 use crate::bench::scratch::Scratch;
@@ -21,10 +21,10 @@ use crate::bench::scratch::Scratch;
 pub const WHO: &str = "tidegate run";
 
 /// The server, with the backlog in its WAL.
-pub struct Testbed {
+pub struct CaptureTestbed {
     pub cluster: Cluster,
-    pub session: Session,
-    pub waiter: Waiter,
+    pub session: SqlSession,
+    pub waiter: ConditionWaiter,
     pub rows: u64,
     pub sink: Sink,
     /// The LSN after the backlog.
@@ -32,7 +32,7 @@ pub struct Testbed {
 }
 
 /// Creates a slot at the current LSN.
-pub fn create_slot(session: &mut Session, slot: &str) -> Result<(), BenchError> {
+pub fn create_slot(session: &mut SqlSession, slot: &str) -> Result<(), BenchError> {
     session.query(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))?;
     Ok(())
 }
@@ -60,7 +60,7 @@ fn settings(slots: usize) -> Vec<(&'static str, String)> {
     ]
 }
 
-impl Testbed {
+impl CaptureTestbed {
     /// Starts the server, creates `slots` at one LSN and writes the backlog. The server has room
     /// for `spare_slots` more.
     pub fn start(
@@ -69,10 +69,10 @@ impl Testbed {
         rows: u64,
         slots: &[String],
         spare_slots: usize,
-        waiter: Waiter,
-    ) -> Result<Testbed, BenchError> {
+        waiter: ConditionWaiter,
+    ) -> Result<CaptureTestbed, BenchError> {
         let cluster = Cluster::start(bin, &settings(slots.len() + spare_slots))?;
-        let mut session = Session::connect(cluster.address(), cluster.login(false))?;
+        let mut session = SqlSession::connect(cluster.address(), cluster.login(false))?;
         for statement in workload.prepare(rows) {
             session.query(&statement)?;
         }
@@ -88,7 +88,7 @@ impl Testbed {
         // The commits were asynchronous, and the server streams only flushed WAL. The checkpoint
         // also leaves it nothing to write during the runs.
         session.query("CHECKPOINT")?;
-        Ok(Testbed { cluster, session, waiter, rows, sink, end })
+        Ok(CaptureTestbed { cluster, session, waiter, rows, sink, end })
     }
 
     /// Runs `work` and also returns the CPU time of the backends that started and exited meanwhile.
@@ -112,7 +112,7 @@ impl Testbed {
 
 /// How a daemon gets the rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Input<'a> {
+pub enum RowInput<'a> {
     /// It drains this slot.
     Slot(&'a str),
     /// The same with `exactly_once`.
@@ -124,20 +124,24 @@ pub enum Input<'a> {
 }
 
 /// A daemon and its destination.
-pub struct Daemon {
-    pub destination: Destination,
+pub struct CaptureDaemon {
+    pub destination: BenchDestination,
     pub process: Process,
     // Dropped after the process.
     _dir: Scratch,
 }
 
-impl Daemon {
+impl CaptureDaemon {
     /// Starts destination and daemon. With `each`, the latency of every message is recorded.
-    pub fn start(testbed: &Testbed, input: Input<'_>, each: bool) -> Result<Daemon, BenchError> {
+    pub fn start(
+        testbed: &CaptureTestbed,
+        input: RowInput<'_>,
+        each: bool,
+    ) -> Result<CaptureDaemon, BenchError> {
         let cluster = &testbed.cluster;
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let destination =
-            Destination::open(testbed.sink, dir.path(), each, input == Input::Snapshot)?;
+            BenchDestination::open(testbed.sink, dir.path(), each, input == RowInput::Snapshot)?;
         let server = cluster.address();
         let connection = format!("postgresql://{USER}@{server}/{DATABASE}?sslmode=disable");
         let text =
@@ -150,18 +154,18 @@ impl Daemon {
             Process::spawn(command)
         };
         let process = start().map_err(BenchError::machine(WHO))?;
-        Ok(Daemon { destination, process, _dir: dir })
+        Ok(CaptureDaemon { destination, process, _dir: dir })
     }
 
     /// Waits until `count` messages are acked; fails if the daemon exits.
     pub fn until_acked(
         &mut self,
-        waiter: &Waiter,
+        waiter: &ConditionWaiter,
         count: u64,
         what: &str,
     ) -> Result<(), BenchError> {
         let what = format!("{count} acked {what}");
-        let Daemon { destination, process, .. } = self;
+        let CaptureDaemon { destination, process, .. } = self;
         let mut seen = 0;
         let mut waited = waiter.while_running(&what, WHO, process, || {
             seen = destination.acked()?.messages;
@@ -184,22 +188,22 @@ fn config(
     connection: &str,
     password: &str,
     sink: SocketAddr,
-    input: Input<'_>,
+    input: RowInput<'_>,
     state_dir: &Path,
 ) -> String {
     let state_dir = toml::Value::from(state_dir.display().to_string());
     let entries = DESTINATIONS
         .map(|(stream, topic)| format!("{{ stream = \"{stream}\", topic = \"{topic}\" }}"));
     let (stream, topic) = DESTINATIONS[0];
-    let cluster = Endpoint::local(sink).config_table("sink");
+    let cluster = ServerLogin::local(sink).config_table("sink");
     let capture = |slot: &str| {
         format!("kind = \"postgres_cdc\"\nslot = \"{slot}\"\npublication = \"tidegate_bench\"")
     };
     let kind = match input {
-        Input::Slot(slot) => capture(slot),
-        Input::ExactlyOnce(slot) => capture(slot) + "\nexactly_once = true",
-        Input::Polling => "kind = \"postgres_poll\"".to_owned(),
-        Input::Snapshot => capture("bench_snapshot") + "\nsnapshot = \"initial\"",
+        RowInput::Slot(slot) => capture(slot),
+        RowInput::ExactlyOnce(slot) => capture(slot) + "\nexactly_once = true",
+        RowInput::Polling => "kind = \"postgres_poll\"".to_owned(),
+        RowInput::Snapshot => capture("bench_snapshot") + "\nsnapshot = \"initial\"",
     };
     format!(
         "[daemon]\nstate_dir = {state_dir}\nshards = 1\nlog_format = \"text\"\n\n\
@@ -223,7 +227,7 @@ mod tests {
     fn the_configuration_is_one_the_daemon_accepts_without_a_warning() {
         let sink = "127.0.0.1:8090".parse().expect("an address");
         let connection = "postgresql://postgres@127.0.0.1:5432/postgres?sslmode=disable";
-        let text = config(connection, "secret", sink, Input::Slot("bench_1"), Path::new("/tmp"));
+        let text = config(connection, "secret", sink, RowInput::Slot("bench_1"), Path::new("/tmp"));
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         let [capture] = plan.captures.as_slice() else { panic!("one capture") };
         assert_eq!(capture.slot, "bench_1");

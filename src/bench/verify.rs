@@ -9,12 +9,12 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::client::Endpoint;
+use super::client::ServerLogin;
 use super::error::BenchError;
 use super::figures::{HEADING, MIB, Spread, json_report, text_report};
 use super::process::{Process, daemon_command};
 use super::scratch::Scratch;
-use super::wait::Waiter;
+use super::wait::ConditionWaiter;
 use super::{finish, flags, machine, procfs};
 use crate::cli::{Exit, report};
 use crate::loopback::{Control, Message, Server, ServerOptions};
@@ -36,7 +36,7 @@ const VERIFY: &str = "tidegate verify";
 Each round mirrors a backlog between two built-in brokers on default settings, stops the daemon, and
 runs `tidegate verify`. Both times count from the start of the process. The ratio is the rate of the
 comparison over that of the mirror, round by round. The destination holds the copy in memory.")]
-pub(crate) struct VerifyArgs {
+pub(crate) struct VerifyBenchArgs {
     /// Messages in all, rounded up to whole records in each partition
     #[arg(long, value_name = "N", default_value_t = 4_000_000,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
@@ -63,21 +63,21 @@ pub(crate) struct VerifyArgs {
 }
 
 /// One process. Its CPU time is in seconds per million messages.
-struct Pass {
+struct ProcessCost {
     rate: f64,
     cpu: f64,
     peak_mib: f64,
 }
 
-struct Run {
-    mirror: Pass,
-    verify: Pass,
+struct VerifyRun {
+    mirror: ProcessCost,
+    verify: ProcessCost,
 }
 
 /// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type Figure = (&'static str, &'static str, usize, fn(&Run) -> f64);
+type VerifyFigure = (&'static str, &'static str, usize, fn(&VerifyRun) -> f64);
 
-const FIGURES: [Figure; 7] = [
+const FIGURES: [VerifyFigure; 7] = [
     ("messages_per_second", "verify: messages a second", 0, |run| run.verify.rate),
     ("mirror_messages_per_second", "mirror: messages a second", 0, |run| run.mirror.rate),
     ("ratio", "ratio", 2, |run| run.verify.rate / run.mirror.rate),
@@ -88,19 +88,19 @@ const FIGURES: [Figure; 7] = [
 ];
 
 /// Measures and prints.
-pub(crate) fn run(args: &VerifyArgs) -> Exit {
+pub(crate) fn run(args: &VerifyBenchArgs) -> Exit {
     finish(args.json, perform(args))
 }
 
-fn perform(args: &VerifyArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(RUN_LIMIT)?;
+fn perform(args: &VerifyBenchArgs) -> Result<String, BenchError> {
+    let waiter = ConditionWaiter::for_bench(RUN_LIMIT)?;
     let up = broker()?;
     let messages = fill(&up.control(), args)?;
     let round = |_| measure(&up, args.topics, messages, &waiter);
-    let runs: Vec<Run> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
+    let runs: Vec<VerifyRun> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
     let spread = |of| Spread::of(runs.iter().map(of));
     if args.json {
-        let VerifyArgs { size, topics, partitions, .. } = args;
+        let VerifyBenchArgs { size, topics, partitions, .. } = args;
         let mut report =
             json!({"messages": messages, "size": size, "topics": topics, "partitions": partitions});
         FIGURES.iter().for_each(|(name, _, _, of)| spread(*of).add_to(&mut report, name));
@@ -115,7 +115,7 @@ fn broker() -> Result<Server, BenchError> {
 }
 
 /// Writes the backlog, and returns the number of its messages.
-fn fill(up: &Control, args: &VerifyArgs) -> Result<u64, BenchError> {
+fn fill(up: &Control, args: &VerifyBenchArgs) -> Result<u64, BenchError> {
     let (feeds, size) = (u64::from(args.topics * args.partitions), u64::from(args.size));
     let each = args.messages.div_ceil(feeds);
     let record = each.min(RECORD_MESSAGES).min(RECORD_BYTES / size);
@@ -141,7 +141,12 @@ fn fill(up: &Control, args: &VerifyArgs) -> Result<u64, BenchError> {
     Ok(messages)
 }
 
-fn measure(up: &Server, topics: u32, messages: u64, waiter: &Waiter) -> Result<Run, BenchError> {
+fn measure(
+    up: &Server,
+    topics: u32,
+    messages: u64,
+    waiter: &ConditionWaiter,
+) -> Result<VerifyRun, BenchError> {
     let down = broker()?;
     let dir = Scratch::create("bench-verify").map_err(BenchError::machine("a directory"))?;
     let include = |number| format!("{{ stream = \"{STREAM}\", topic = \"t{number}\" }},\n");
@@ -149,13 +154,13 @@ fn measure(up: &Server, topics: u32, messages: u64, waiter: &Waiter) -> Result<R
         "[daemon]\nstate_dir = {}\n\n{}\n{}\n\
          [sources.bench]\nkind = \"iggy\"\nfrom = \"up\"\nto = \"down\"\ninclude = [\n{}]\n",
         toml::Value::from(dir.state_dir().display().to_string()),
-        Endpoint::local(up.address()).config_table("up"),
-        Endpoint::local(down.address()).config_table("down"),
+        ServerLogin::local(up.address()).config_table("up"),
+        ServerLogin::local(down.address()).config_table("down"),
         (0..topics).map(include).collect::<String>(),
     );
     let file = dir.write_private("tidegate.toml", &text);
     let file = file.map_err(BenchError::machine("a configuration file"))?;
-    let pass = |elapsed: Duration, cpu: Duration, peak: u64| Pass {
+    let pass = |elapsed: Duration, cpu: Duration, peak: u64| ProcessCost {
         rate: messages as f64 / elapsed.as_secs_f64(),
         cpu: cpu.as_secs_f64() * 1e6 / messages as f64,
         peak_mib: peak as f64 / MIB,
@@ -185,5 +190,5 @@ fn measure(up: &Server, topics: u32, messages: u64, waiter: &Waiter) -> Result<R
         serde_json::from_str::<Value>(line).ok()?["messages"]["compared"].as_u64()
     });
     BenchError::check_count("messages that were compared", report.unwrap_or(0), messages)?;
-    Ok(Run { mirror, verify: pass(elapsed, ended.cpu, peak) })
+    Ok(VerifyRun { mirror, verify: pass(elapsed, ended.cpu, peak) })
 }

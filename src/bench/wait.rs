@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Polls conditions under a time limit and an interrupt flag.
 #[derive(Clone, Debug)]
-pub struct Waiter {
+pub struct ConditionWaiter {
     tool: Tool,
     limit: Duration,
     interrupted: Arc<AtomicBool>,
@@ -29,29 +29,29 @@ enum Tool {
     Demo { started: Instant },
 }
 
-impl Waiter {
+impl ConditionWaiter {
     /// For a benchmark: `limit` applies to each wait.
-    pub fn for_bench(limit: Duration) -> Result<Waiter, BenchError> {
-        Waiter::new(Tool::Bench, limit).map_err(BenchError::machine("signals"))
+    pub fn for_bench(limit: Duration) -> Result<ConditionWaiter, BenchError> {
+        ConditionWaiter::new(Tool::Bench, limit).map_err(BenchError::machine("signals"))
     }
 
     /// For the demo: `limit` applies to all waits together.
-    pub fn for_demo(limit: Duration) -> Result<Waiter, BenchError> {
+    pub fn for_demo(limit: Duration) -> Result<ConditionWaiter, BenchError> {
         let tool = Tool::Demo { started: Instant::now() };
-        Waiter::new(tool, limit).map_err(BenchError::machine("cannot watch for signals"))
+        ConditionWaiter::new(tool, limit).map_err(BenchError::machine("cannot watch for signals"))
     }
 
-    fn new(tool: Tool, limit: Duration) -> io::Result<Waiter> {
+    fn new(tool: Tool, limit: Duration) -> io::Result<ConditionWaiter> {
         let interrupted = Arc::new(AtomicBool::new(false));
         for signal in [libc::SIGINT, libc::SIGTERM] {
             signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
         }
-        Ok(Waiter { tool, limit, interrupted })
+        Ok(ConditionWaiter { tool, limit, interrupted })
     }
 
     /// For a wait that the user ends.
-    pub fn without_limit(&self) -> Waiter {
-        Waiter { limit: Duration::MAX, ..self.clone() }
+    pub fn without_limit(&self) -> ConditionWaiter {
+        ConditionWaiter { limit: Duration::MAX, ..self.clone() }
     }
 
     /// Fails if a signal has arrived.
@@ -129,8 +129,12 @@ mod tests {
         Process::spawn(command).expect("a shell")
     }
 
-    fn waiter(limit: Duration) -> Waiter {
-        Waiter { tool: Tool::Demo { started: Instant::now() }, limit, interrupted: Arc::default() }
+    fn waiter(limit: Duration) -> ConditionWaiter {
+        ConditionWaiter {
+            tool: Tool::Demo { started: Instant::now() },
+            limit,
+            interrupted: Arc::default(),
+        }
     }
 
     #[test]

@@ -7,11 +7,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::client::Endpoint;
+use super::client::ServerLogin;
 use super::error::BenchError;
 use super::process::{Process, daemon_command};
 use super::scratch::{Scratch, free_port};
-use super::wait::Waiter;
+use super::wait::ConditionWaiter;
 use crate::loopback::{Control, Server, ServerOptions};
 
 /// The daemon in error messages.
@@ -44,7 +44,7 @@ impl WebhookTestbed {
         let listen = free_port().map_err(BenchError::machine("a free port"))?;
         let token = format!("{:032x}", fastrand::u128(..));
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
-        let cluster = Endpoint::local(broker.address()).config_table("sink");
+        let cluster = ServerLogin::local(broker.address()).config_table("sink");
         let text = format!(
             "[daemon]\nstate_dir = {state_dir}\nshards = 1\nlog_format = \"text\"\n\n{cluster}\n\
              [sources.hooks]\nkind = \"http\"\nto = \"sink\"\nlisten = \"{listen}\"\n\
@@ -61,13 +61,13 @@ impl WebhookTestbed {
     }
 
     /// Starts a daemon, and waits until its source takes requests.
-    pub fn start_daemon(&self, waiter: &Waiter) -> Result<Process, BenchError> {
+    pub fn start_daemon(&self, waiter: &ConditionWaiter) -> Result<Process, BenchError> {
         let daemon = daemon_command(&self.config).and_then(Process::spawn);
         let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
         // A running source answers 400 to a body of blank lines, and sends nothing.
         let probe = self.request("Content-Type: application/x-ndjson\r\n", "\n");
         let ask = || {
-            let mut sender = Sender::connect(self.listen)?;
+            let mut sender = WebhookSender::connect(self.listen)?;
             sender.send(&probe).and_then(|()| sender.status())
         };
         let is_ready = || Ok(ask().is_ok_and(|status| status == 400));
@@ -110,18 +110,18 @@ pub fn webhook(number: usize, event: &str, size: usize) -> String {
 
 /// One connection with at most one request outstanding. A thread keeps many requests in flight by
 /// taking several senders in turn.
-pub struct Sender {
+pub struct WebhookSender {
     socket: BufReader<TcpStream>,
     line: String,
 }
 
-impl Sender {
-    pub fn connect(address: SocketAddr) -> io::Result<Sender> {
+impl WebhookSender {
+    pub fn connect(address: SocketAddr) -> io::Result<WebhookSender> {
         let socket = TcpStream::connect_timeout(&address, REPLY_LIMIT)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(REPLY_LIMIT))?;
         socket.set_write_timeout(Some(REPLY_LIMIT))?;
-        Ok(Sender { socket: BufReader::new(socket), line: String::new() })
+        Ok(WebhookSender { socket: BufReader::new(socket), line: String::new() })
     }
 
     pub fn send(&mut self, request: &[u8]) -> io::Result<()> {

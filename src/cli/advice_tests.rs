@@ -12,7 +12,7 @@ use regex::Regex;
 use super::command::command_line;
 use crate::config::describe::{self, keys};
 use crate::config::{Config, SystemSecrets};
-use crate::status::advice::{Advisor, Names};
+use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::reason::{NAMED, VARIANTS};
 
 const MIRROR_CODE: &str = "shard/mirror control/provision \
@@ -161,7 +161,7 @@ fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
         let (routed, key) = (config.routed.first(), config.sources().next().unwrap().0);
         let kind = routed.map_or("iggy", |it| it.kind);
         let own = own_reasons(kind);
-        let names = Names::of(key).with("topic", "s/t").with("partition", 0);
+        let names = AdviceNames::of(key).with("topic", "s/t").with("partition", 0);
         let names = names.with("position", 7).with("position+1", 8);
         for &(name, reason) in NAMED.iter().chain(VARIANTS) {
             let can_report = match name {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::Exit;
 use super::report::{self, Finding, exit_of};
 use crate::config::iggy_connectors::unmarked;
-use crate::ops::check::{Checked, check};
+use crate::ops::check::{CheckResult, check};
 
 /// Arguments of `tidegate check`.
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ pub fn run(args: &CheckArgs) -> Exit {
         }
         Err(errors) => return report::fail_config(false, &errors),
     };
-    let Checked { findings, sizing } = check(plan, args.offline);
+    let CheckResult { findings, sizing } = check(plan, args.offline);
     let exit = exit_of(&findings);
     if args.json {
         let (wrong, notes) =
@@ -50,7 +50,7 @@ pub fn run(args: &CheckArgs) -> Exit {
         report::out(&object.to_string());
     } else {
         // Scripts compare the standard output of a check without findings.
-        sizing.iter().for_each(|sizing| text::complain(&sizing.to_string()));
+        sizing.iter().for_each(|sizing| report::complain(&sizing.to_string()));
         findings.iter().for_each(|finding| report::out(&finding.text()));
         let wrong = findings.iter().filter(|finding| finding.class.is_wrong()).count();
         let verdict = match wrong {

@@ -17,11 +17,11 @@ struct Program {
     #[arg(long, global = true, value_name = "FILTER", value_parser = log_level)]
     log_level: Option<String>,
     #[command(subcommand)]
-    command: Command,
+    command: TopLevelCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum TopLevelCommand {
     /// Run a benchmark; each one starts the servers that it needs
     #[command(subcommand)]
     Bench(Box<bench::Benchmark>),
@@ -84,33 +84,33 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     let (level, matches) = (log_level.as_deref(), innermost(matches));
     let json = matches!(matches.try_get_one("json"), Ok(Some(true)));
     // The daemon logs as its configuration says, and a plug-in's host first detaches.
-    let usual_level = if matches!(command, Command::Gateway(_)) { "info" } else { "warn" };
-    if !matches!(command, Command::Run(_) | Command::PluginHost(_))
+    let usual_level = if matches!(command, TopLevelCommand::Gateway(_)) { "info" } else { "warn" };
+    if !matches!(command, TopLevelCommand::Run(_) | TopLevelCommand::PluginHost(_))
         && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or(usual_level))
     {
         return Ok(report::fail(json, Exit::Usage, &error));
     }
     Ok(match command {
-        Command::Bench(benchmark) => benchmark.run(matches),
-        Command::Check(args) => check::run(&args),
-        Command::Completions(args) => manual::completions(&args, command_line()),
-        Command::Config(command) => command.run(),
-        Command::Cutover(args) => cutover::run(&args),
-        Command::DeadLetters(command) => command.run(),
-        Command::Demo(options) => options.run(),
-        Command::Failback(args) => failback::run(&args),
-        Command::Gateway(args) => args.run(),
-        Command::Loopback(args) => args.run(),
-        Command::Man(args) => manual::man(&args, command_line()),
-        Command::Plan(args) => plan::run(&args),
-        Command::PluginHost(args) => plugin::host(&args, level),
-        Command::Remote(command) => command.run(json),
-        Command::Route(route::RouteAction::Explain(args)) => {
+        TopLevelCommand::Bench(benchmark) => benchmark.run(matches),
+        TopLevelCommand::Check(args) => check::run(&args),
+        TopLevelCommand::Completions(args) => manual::completions(&args, command_line()),
+        TopLevelCommand::Config(command) => command.run(),
+        TopLevelCommand::Cutover(args) => cutover::run(&args),
+        TopLevelCommand::DeadLetters(command) => command.run(),
+        TopLevelCommand::Demo(options) => options.run(),
+        TopLevelCommand::Failback(args) => failback::run(&args),
+        TopLevelCommand::Gateway(args) => args.run(),
+        TopLevelCommand::Loopback(args) => args.run(),
+        TopLevelCommand::Man(args) => manual::man(&args, command_line()),
+        TopLevelCommand::Plan(args) => plan::run(&args),
+        TopLevelCommand::PluginHost(args) => plugin::host(&args, level),
+        TopLevelCommand::Remote(command) => command.run(json),
+        TopLevelCommand::Route(route::RouteAction::Explain(args)) => {
             route::print_explanation(&args, route::sample_of(matches))
         }
-        Command::Run(args) => serve(level, &args),
-        Command::State(action) => action.run(json),
-        Command::Verify(args) => verify::run(&args),
+        TopLevelCommand::Run(args) => serve(level, &args),
+        TopLevelCommand::State(action) => action.run(json),
+        TopLevelCommand::Verify(args) => verify::run(&args),
     })
 }
 

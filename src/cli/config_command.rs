@@ -24,7 +24,7 @@ pub(super) enum ConfigCommand {
     /// Write a commented configuration with one source, and create its state directory
     Init(InitArgs),
     /// Print the effective configuration, with defaults filled in and secrets masked
-    Show(ShowArgs),
+    Show(ShowConfigArgs),
     /// Print the JSON Schema of the configuration, for editors
     Schema,
 }
@@ -40,7 +40,7 @@ pub(super) struct InitArgs {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ShowArgs {
+pub(super) struct ShowConfigArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,

@@ -10,7 +10,7 @@ use super::remote::{DaemonFlags, SourceHandle};
 use super::{Exit, report};
 use crate::config::value;
 use crate::ops::cutover::{self, CutoverRequest};
-use crate::ops::exit::Stop;
+use crate::ops::exit::CommandError;
 use crate::ops::state::saved::load_config;
 
 /// Arguments of `tidegate cutover`.
@@ -57,8 +57,8 @@ pub(super) fn run(args: &CutoverArgs) -> Exit {
     report::exit_or_fail(args.json, perform(args))
 }
 
-fn perform(args: &CutoverArgs) -> Result<Exit, Stop> {
-    let config = load_config(&args.config).map_err(Stop::Config)?;
+fn perform(args: &CutoverArgs) -> Result<Exit, CommandError> {
+    let config = load_config(&args.config).map_err(CommandError::Config)?;
     let source = &args.source;
     let request = CutoverRequest {
         source: source.clone(),

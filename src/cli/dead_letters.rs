@@ -7,14 +7,14 @@ use clap::{Args, Subcommand};
 
 use super::{Exit, report};
 use crate::config::Config;
-use crate::ops::dead_letters::{DeadLetterAction, DeadLetterRequest, Output};
+use crate::ops::dead_letters::{DeadLetterAction, DeadLetterOutput, DeadLetterRequest};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeadLetterCommand {
     /// List the dead letters that have not been replayed
     List(ListArgs),
     /// Print one dead letter with its headers and payload
-    Show(ShowArgs),
+    Show(ShowLetterArgs),
     /// Route the dead letters by the present configuration, and send those that it admits
     Replay(ReplayArgs),
 }
@@ -48,7 +48,7 @@ pub(super) struct ListArgs {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ShowArgs {
+pub(super) struct ShowLetterArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// The letter's offset, as `list` prints it
@@ -73,7 +73,7 @@ impl DeadLetterCommand {
             Self::List(ListArgs { ref source, all, limit }) => {
                 (source, DeadLetterAction::List { all, limit })
             }
-            Self::Show(ShowArgs { ref source, offset, partition }) => {
+            Self::Show(ShowLetterArgs { ref source, offset, partition }) => {
                 (source, DeadLetterAction::Show { partition, offset })
             }
             Self::Replay(ReplayArgs { ref source, dry_run }) => {
@@ -90,7 +90,7 @@ impl DeadLetterCommand {
             action,
         };
         match request.perform(&mut config) {
-            Ok(Output { text, json, exit }) => {
+            Ok(DeadLetterOutput { text, json, exit }) => {
                 report::out(&if args.json { report::printable_json(&json) } else { text });
                 exit
             }

@@ -12,11 +12,11 @@ use tokio::net::{TcpListener, TcpSocket, UnixStream};
 use super::Exit;
 use super::report;
 use crate::admin::gateway::GatewayView;
-use crate::admin::tls::Certificate;
+use crate::admin::tls::ServerCertificate;
 use crate::config::access::{TlsPlan, is_domain};
 use crate::config::http::listener::TlsFiles;
 use crate::config::{address_problem, with_default_port};
-use crate::daemon::notify::{Health, Notifier};
+use crate::daemon::notify::{Notifier, ProcessHealth};
 use crate::shard::driver::access::Tls;
 use crate::shard::driver::gateway::{Accepted, GatewayOptions, GatewayShards, MAX_STRANGERS};
 use crate::shard::driver::runtime::Runtimes;
@@ -174,10 +174,10 @@ impl GatewayArgs {
         })
     }
 
-    fn certificate(&self) -> Result<Option<Certificate>, String> {
+    fn certificate(&self) -> Result<Option<ServerCertificate>, String> {
         let files = self.tls_cert.clone().zip(self.tls_key.clone());
         let files = files.map(|(cert_file, key_file)| TlsFiles { cert_file, key_file });
-        let loaded = files.as_ref().map(Certificate::load).transpose();
+        let loaded = files.as_ref().map(ServerCertificate::load).transpose();
         loaded.map_err(|why| format!("{why}; correct --tls-cert and --tls-key"))
     }
 }
@@ -206,7 +206,7 @@ fn stop_requests() -> io::Result<UnixStream> {
 /// The main thread of a running gateway.
 struct Acceptor<'a> {
     listener: TcpListener,
-    certificate: Option<Certificate>,
+    certificate: Option<ServerCertificate>,
     shards: &'a GatewayShards,
     view: GatewayView,
     notifier: Option<Notifier>,
@@ -248,7 +248,8 @@ impl Acceptor<'_> {
             Some(shard) => format!("shard {shard} is stuck"),
             None => format!("connections: {}", self.view.counters.logged_in.value()),
         };
-        let health = Health { status, is_ready: true, is_live: stuck.is_none(), is_stopping };
+        let health =
+            ProcessHealth { status, is_ready: true, is_live: stuck.is_none(), is_stopping };
         notifier.report(health, Millis(0) + self.view.started.elapsed());
     }
 }

@@ -108,7 +108,7 @@ where
         if *metadata.level() > Level::INFO {
             return self.line.format_event(ctx, writer, event);
         }
-        let mut said = Said::new();
+        let mut said = LineIdentity::new();
         metadata.callsite().hash(&mut said.hasher);
         event.record(&mut said);
         let now = (self.clock)();
@@ -158,7 +158,7 @@ impl<F> Limited<F> {
 pub struct Repeats {
     burst: u32,
     interval: Duration,
-    lines: HashMap<u64, Line>,
+    lines: HashMap<u64, RepeatedLine>,
     /// No interval ends before this.
     next_end: Millis,
 }
@@ -184,7 +184,7 @@ pub struct Held {
 }
 
 #[derive(Debug)]
-struct Line {
+struct RepeatedLine {
     end: Millis,
     written: u32,
     held: u64,
@@ -211,7 +211,7 @@ impl Repeats {
         if self.lines.len() < REMEMBERED {
             let end = now + self.interval;
             self.next_end = self.next_end.min(end);
-            self.lines.insert(key, Line { end, written: 1, held: 0, label: label() });
+            self.lines.insert(key, RepeatedLine { end, written: 1, held: 0, label: label() });
         }
         true
     }
@@ -234,18 +234,18 @@ impl Repeats {
 }
 
 /// Collects the fields that identify a line.
-struct Said {
+struct LineIdentity {
     hasher: DefaultHasher,
     message: String,
 }
 
-impl Said {
-    fn new() -> Said {
-        Said { hasher: DefaultHasher::new(), message: String::new() }
+impl LineIdentity {
+    fn new() -> LineIdentity {
+        LineIdentity { hasher: DefaultHasher::new(), message: String::new() }
     }
 }
 
-impl Visit for Said {
+impl Visit for LineIdentity {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
             self.message = format!("{value:?}");

@@ -19,9 +19,9 @@ const GRACE: Duration = Duration::from_secs(15);
 
 /// The thread and the place of the first panic.
 static FIRST: OnceLock<String> = OnceLock::new();
-static DAEMON: OnceLock<Daemon> = OnceLock::new();
+static DAEMON: OnceLock<SupervisedDaemon> = OnceLock::new();
 
-struct Daemon {
+struct SupervisedDaemon {
     stopper: Stopper,
     control_thread: ThreadId,
     drain_timeout: Duration,
@@ -44,7 +44,11 @@ pub(super) fn supervise() {
 pub(super) fn supervise_daemon(drain_timeout: Duration) -> io::Result<StopWaker> {
     let (stopper, waker) = Stopper::new()?;
     // A second daemon in one process would end without a drain.
-    let _ = DAEMON.set(Daemon { stopper, control_thread: thread::current().id(), drain_timeout });
+    let _ = DAEMON.set(SupervisedDaemon {
+        stopper,
+        control_thread: thread::current().id(),
+        drain_timeout,
+    });
     supervise();
     Ok(waker)
 }

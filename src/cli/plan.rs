@@ -10,12 +10,11 @@ use serde_json::{Value, json};
 
 use super::report;
 use crate::batch::TopicName;
-use crate::ops::check::online::dry_run::{Action, Outlook, TopicOutlook};
+use crate::ops::check::online::dry_run::{MirrorDryRun, TopicAction, TopicDryRun};
 use crate::ops::exit::Exit;
 use crate::ops::plan::plan;
-use crate::ops::readiness;
 use crate::status::advice::is_unprintable;
-use crate::status::readiness::Readiness;
+use crate::status::readiness::CutoverReadiness;
 
 /// The rows of each list that are printed without `--all`.
 const MAX_ROWS: usize = 50;
@@ -37,7 +36,7 @@ pub(super) struct PlanArgs {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct Totals {
+struct PlanTotals {
     topics: usize,
     create: usize,
     grow: usize,
@@ -59,7 +58,7 @@ pub(super) fn run(args: &PlanArgs) -> Exit {
         Ok(both) => both.into_iter().unzip(),
         Err((exit, why)) => return report::fail(args.json, exit, &why),
     };
-    let totals = Totals::of(&mirrors);
+    let totals = PlanTotals::of(&mirrors);
     let each = mirrors.iter().zip(reports.iter().map(Option::as_ref));
     if args.json {
         let sources: Vec<Value> = each.map(|(it, ready)| source_json(it, ready)).collect();
@@ -74,15 +73,15 @@ pub(super) fn run(args: &PlanArgs) -> Exit {
     if totals.blocked + totals.refused == 0 { Exit::Ok } else { Exit::Findings }
 }
 
-impl Totals {
-    fn of(mirrors: &[Outlook]) -> Totals {
-        let mut sum = Totals::default();
-        for Outlook { selected, topics } in mirrors {
+impl PlanTotals {
+    fn of(mirrors: &[MirrorDryRun]) -> PlanTotals {
+        let mut sum = PlanTotals::default();
+        for MirrorDryRun { selected, topics } in mirrors {
             let count = |action| topics.iter().filter(|it| it.action == action).count();
             sum.topics += topics.len();
-            sum.create += count(Action::Create);
-            sum.grow += count(Action::Grow);
-            sum.blocked += count(Action::Blocked);
+            sum.create += count(TopicAction::Create);
+            sum.grow += count(TopicAction::Grow);
+            sum.blocked += count(TopicAction::Blocked);
             sum.refused += selected.refused.len();
             sum.skipped += selected.skipped.len();
             sum.excluded += selected.excluded.len();
@@ -112,17 +111,17 @@ impl Totals {
     }
 }
 
-fn action_name(action: Action) -> &'static str {
+fn action_name(action: TopicAction) -> &'static str {
     match action {
-        Action::Blocked => "blocked",
-        Action::Create => "create",
-        Action::Grow => "grow",
-        Action::Keep => "keep",
+        TopicAction::Blocked => "blocked",
+        TopicAction::Create => "create",
+        TopicAction::Grow => "grow",
+        TopicAction::Keep => "keep",
     }
 }
 
 /// The topics that are not copied, by kind, each with the explanation.
-fn left_out(mirror: &Outlook) -> [(&'static str, Vec<(&TopicName, &str)>); 4] {
+fn left_out(mirror: &MirrorDryRun) -> [(&'static str, Vec<(&TopicName, &str)>); 4] {
     let it = &mirror.selected;
     [
         ("refused", it.refused.iter().map(|it| (&it.upstream, &*it.why)).collect()),
@@ -132,9 +131,9 @@ fn left_out(mirror: &Outlook) -> [(&'static str, Vec<(&TopicName, &str)>); 4] {
     ]
 }
 
-fn source_json(mirror: &Outlook, readiness: Option<&Readiness>) -> Value {
+fn source_json(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>) -> Value {
     let name = |it: &TopicName| json!({"stream": &*it.stream, "topic": &*it.topic});
-    let topic = |it: &TopicOutlook| {
+    let topic = |it: &TopicDryRun| {
         json!({
             "upstream": name(&it.name.upstream),
             "downstream": name(&it.name.downstream),
@@ -146,7 +145,7 @@ fn source_json(mirror: &Outlook, readiness: Option<&Readiness>) -> Value {
             "bytes": it.bytes,
         })
     };
-    let (plan, totals) = (&mirror.selected.plan, Totals::of(std::slice::from_ref(mirror)));
+    let (plan, totals) = (&mirror.selected.plan, PlanTotals::of(std::slice::from_ref(mirror)));
     let mut object = json!({"key": &*plan.key, "from": &*plan.from.key, "to": &*plan.to.key});
     object["topics"] = mirror.topics.iter().map(topic).collect();
     for (kind, list) in left_out(mirror) {
@@ -157,7 +156,7 @@ fn source_json(mirror: &Outlook, readiness: Option<&Readiness>) -> Value {
     object
 }
 
-fn source_text(mirror: &Outlook, readiness: Option<&Readiness>, most: usize) -> String {
+fn source_text(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>, most: usize) -> String {
     let plan = &mirror.selected.plan;
     let mut text = format!("{}: {} -> {}\n", plan.key, plan.from.key, plan.to.key);
     let more = |count: usize, what: &str| match count.saturating_sub(most) {
@@ -184,10 +183,10 @@ fn source_text(mirror: &Outlook, readiness: Option<&Readiness>, most: usize) -> 
         }
         text += &more(list.len(), &format!("{label}s"));
     }
-    text + &format!("{}: {}", plan.key, Totals::of(std::slice::from_ref(mirror)).text())
+    text + &format!("{}: {}", plan.key, PlanTotals::of(std::slice::from_ref(mirror)).text())
 }
 
-fn row(topic: &TopicOutlook) -> Vec<String> {
+fn row(topic: &TopicDryRun) -> Vec<String> {
     let mut details: Vec<String> = topic.problem.iter().cloned().collect();
     if topic.new_partitions > 0 {
         details.push(format!("partitions +{}", topic.new_partitions));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Exit;
 use crate::config::{ConfigError, ConfigErrors};
-use crate::ops::exit::Stop;
+use crate::ops::exit::CommandError;
 pub use crate::ops::finding::{Class, Finding, exit_of};
 use crate::ops::text::printable;
 pub use crate::ops::text::{complain, table, utc};
@@ -73,11 +73,11 @@ fn error_json(exit: Exit, message: &str, findings: Vec<Value>) -> Value {
 }
 
 /// Reports the error of a command, if it has one, and returns the exit code.
-pub(crate) fn exit_or_fail(json: bool, result: Result<Exit, Stop>) -> Exit {
+pub(crate) fn exit_or_fail(json: bool, result: Result<Exit, CommandError>) -> Exit {
     match result {
         Ok(exit) => exit,
-        Err(Stop::Config(errors)) => fail_config(json, &errors),
-        Err(Stop::Other(exit, message)) => fail(json, exit, &message),
+        Err(CommandError::Config(errors)) => fail_config(json, &errors),
+        Err(CommandError::Other(exit, message)) => fail(json, exit, &message),
     }
 }
 

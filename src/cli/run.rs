@@ -11,7 +11,7 @@ use clap::Args;
 
 use super::Exit;
 use super::{panics, report};
-use crate::admin::{self, AdminServer, Board, Daemon, Reloads};
+use crate::admin::{self, AdminServer, DaemonFacts, Reloads, StatusCache};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 pub use crate::compat::paths::cli_run::*;
@@ -83,7 +83,7 @@ fn perform(
     mut plan: Config,
     args: &DaemonArgs,
     accept_gap: Vec<SourceKey>,
-    unmapped: Causes,
+    unmapped: StartFailures,
 ) -> Result<Ended, (Exit, String)> {
     prepare_memory(&plan).map_err(usage)?;
     // Raise the limit before any file or socket is opened.
@@ -98,12 +98,12 @@ fn perform(
     let (reloads, reload_signal) = reloads().map_err(|error| usage(format!("signals: {error}")))?;
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
     limit_memory(&sizing);
-    let info = Daemon { reloads, ..Daemon::new(plan, sizing.shards()) };
+    let info = DaemonFacts { reloads, ..DaemonFacts::new(plan, sizing.shards()) };
     let mut workers = Workers::new(info.requests.clone(), &sizing.cpus);
     let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
-    let board = Board::of(info);
+    let cache = StatusCache::of(info);
     let ((orders, commands), (requester, requested)) = (command_channel()?, command_channel()?);
-    let admin = admin_of(plan, &board, orders, requester).map_err(usage)?;
+    let admin = admin_of(plan, &cache, orders, requester).map_err(usage)?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         shards = sizing.shards(),
@@ -116,7 +116,7 @@ fn perform(
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
     let draining = Rc::new(Cell::new(false));
-    let observer = Observer::new(plan, &args.config, board.clone(), draining.clone());
+    let observer = Observer::new(plan, &args.config, cache.clone(), draining.clone());
     let observer = Rc::new(RefCell::new(observer));
     let shown = observer.clone();
     let options = ControlOptions {
@@ -131,8 +131,8 @@ fn perform(
             progress.iter().for_each(NullSink::show);
             trimmer.poll();
         }),
-        make_report: board.reporter(),
-        publish_group: Box::new(move |group| board.set_group(group)),
+        make_report: cache.reporter(),
+        publish_group: Box::new(move |group| cache.set_group(group)),
         commands: Some(commands),
         source_commands: Some(requested),
         accept_gap,
@@ -151,14 +151,14 @@ fn perform(
 }
 
 /// The cause of each source that cannot start.
-type Causes = BTreeMap<SourceKey, String>;
+type StartFailures = BTreeMap<SourceKey, String>;
 
 /// The sources without a mapping or a listener. They are retried, unless no other can start.
 fn failed_sources(
     plan: &Config,
-    unmapped: Causes,
-    unbound: Causes,
-) -> Result<Causes, (Exit, String)> {
+    unmapped: StartFailures,
+    unbound: StartFailures,
+) -> Result<StartFailures, (Exit, String)> {
     let mut failed = unbound;
     failed.extend(unmapped.clone().into_iter().map(mapping::explain));
     let has_others = plan.sources().any(|(source, _)| !failed.contains_key(source));
@@ -200,7 +200,8 @@ fn open_state(plan: &mut Config) -> Result<(StateFiles, StateDir, BTreeSet<Sourc
         statedir::create(&plan.daemon.state_dir).map_err(text)?;
     }
     let state_dir = StateDir::open(&plan.daemon.state_dir).map_err(text)?;
-    let (sources, mut failed) = (plan.sources().map(|it| it.0.clone()).collect(), Causes::new());
+    let (sources, mut failed) =
+        (plan.sources().map(|it| it.0.clone()).collect(), StartFailures::new());
     let locked = follow_commands(plan, &sources, &mut failed);
     failed.into_values().next().map_or(Ok(()), Err)?;
     Ok((state_dir.read().map_err(text)?, state_dir, locked))
@@ -227,13 +228,13 @@ fn command_channel<T>() -> Result<(ChannelSender<T>, Receiver<T>), (Exit, String
 
 fn admin_of(
     plan: &Config,
-    board: &Board,
+    cache: &StatusCache,
     orders: ChannelSender<AdminRequest>,
     source_commands: ChannelSender<SourceCommand>,
 ) -> Result<Option<AdminServer>, String> {
     let Some(admin) = &plan.admin else { return Ok(None) };
     let tls = plan.admin_tls.as_ref();
-    let server = admin::start_with(admin, tls, board.clone(), orders, Some(source_commands));
+    let server = admin::start_with(admin, tls, cache.clone(), orders, Some(source_commands));
     let server = server.map_err(|error| error.to_string())?;
     tracing::info!(address = %server.address(), tls = tls.is_some(), "admin interface");
     Ok(Some(server))

@@ -17,8 +17,8 @@ use super::confirm::Terminal;
 use super::remote::{DaemonFlags, SourceHandle};
 use super::report;
 use crate::batch::TopicName;
-use crate::ops::exit::{Exit, Stop};
-use crate::ops::state::forget::{Removed, Selection};
+use crate::ops::exit::{CommandError, Exit};
+use crate::ops::state::forget::{EntrySelection, RemovedEntry};
 use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
 use crate::ops::state::saved::{Location, SavedState};
 use crate::ops::state::{self, check_source, load};
@@ -113,7 +113,7 @@ impl StateAction {
 
 /// What `state show --json` prints.
 #[derive(Serialize)]
-struct Shown {
+struct ShownState {
     sources: Vec<ShownSource>,
 }
 
@@ -134,7 +134,7 @@ struct ShownSource {
     control: ControlReport,
 }
 
-pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
+pub(crate) fn show(args: &ShowArgs) -> Result<Exit, CommandError> {
     let plan = load(&args.config)?;
     let mut saved = SavedState::read(&plan)?;
     if let Some(source) = &args.source {
@@ -162,10 +162,10 @@ pub(crate) fn show(args: &ShowArgs) -> Result<Exit, Stop> {
         snapshots: snapshots(files, &entries.source),
         entries,
     });
-    let merged = Shown { sources: sources.collect() };
+    let merged = ShownState { sources: sources.collect() };
     if args.json {
         let text = serde_json::to_string(&merged)
-            .map_err(|error| Stop::Other(Exit::State, error.to_string()))?;
+            .map_err(|error| CommandError::Other(Exit::State, error.to_string()))?;
         report::out(&text);
     } else if merged.sources.is_empty() {
         report::out(&format!("no saved positions in {}", plan.daemon.state_dir.display()));
@@ -292,14 +292,14 @@ fn feed_details(feed: &FeedReport) -> String {
     text
 }
 
-pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, Stop> {
+pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, CommandError> {
     let request = ResetRequest {
         config: &args.config,
         source: args.source.clone(),
         selection: args
             .topic
             .as_deref()
-            .map(|topic| Selection { topic, partition: args.partition }),
+            .map(|topic| EntrySelection { topic, partition: args.partition }),
         operator: &Terminal { yes: args.yes, json: args.json },
         connect: &|| SourceHandle::connect(&args.source, &args.config, &DaemonFlags::default()),
     };
@@ -322,7 +322,7 @@ fn print_set_aside(args: &ResetArgs, aside: &[(String, String)], conclusion: &st
     report::out(&format!("{}: {conclusion}", args.source));
 }
 
-fn print_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed]) {
+fn print_removed(args: &ResetArgs, selection: EntrySelection<'_>, removed: &[RemovedEntry]) {
     if args.json {
         let removed: Vec<_> = removed.iter().map(removed_json).collect();
         return report::out(&json!({"source": args.source, "removed": removed}).to_string());
@@ -337,7 +337,7 @@ fn print_removed(args: &ResetArgs, selection: Selection<'_>, removed: &[Removed]
     ));
 }
 
-fn removed_json(removed: &Removed) -> serde_json::Value {
+fn removed_json(removed: &RemovedEntry) -> serde_json::Value {
     let topic = |name: &TopicName| json!({"stream": *name.stream, "topic": *name.topic});
     json!({
         "file": removed.file,
@@ -348,7 +348,7 @@ fn removed_json(removed: &Removed) -> serde_json::Value {
     })
 }
 
-fn export(args: &ExportArgs) -> Result<Exit, Stop> {
+fn export(args: &ExportArgs) -> Result<Exit, CommandError> {
     let terminal = Terminal { yes: args.yes, json: args.json };
     let keys = state::export::export(&args.config, args.source.as_deref(), &terminal)?;
     report::out(&match (args.json, keys.is_empty()) {
@@ -369,7 +369,7 @@ struct ControlReport {
 }
 
 #[derive(Serialize)]
-struct Place {
+struct TopicOrPartition {
     upstream: TopicReport,
     downstream: TopicReport,
     partition: Option<u32>,
@@ -378,7 +378,7 @@ struct Place {
 #[derive(Serialize)]
 struct StartReport {
     #[serde(flatten)]
-    place: Place,
+    place: TopicOrPartition,
     position: u64,
     seen_at_us: u64,
 }
@@ -386,7 +386,7 @@ struct StartReport {
 #[derive(Serialize)]
 struct StopReport {
     #[serde(flatten)]
-    place: Place,
+    place: TopicOrPartition,
     reason: String,
     detail: String,
     position: u64,
@@ -397,13 +397,13 @@ impl ControlReport {
     pub fn new(state: &ControlState) -> ControlReport {
         let starts = state.starts.iter().flat_map(|(topic, start)| {
             start.offsets.iter().map(|(partition, offset)| StartReport {
-                place: Place::new(topic, Some(*partition)),
+                place: TopicOrPartition::new(topic, Some(*partition)),
                 position: *offset,
                 seen_at_us: start.seen_at,
             })
         });
         let stops = state.stops.iter().map(|((topic, partition), stop)| StopReport {
-            place: Place::new(topic, *partition),
+            place: TopicOrPartition::new(topic, *partition),
             reason: stop.reason.clone(),
             detail: stop.detail.clone(),
             position: stop.position,
@@ -433,13 +433,13 @@ impl ControlReport {
     }
 }
 
-impl Place {
-    fn new((upstream, downstream): &TopicPair, partition: Option<u32>) -> Place {
+impl TopicOrPartition {
+    fn new((upstream, downstream): &TopicPair, partition: Option<u32>) -> TopicOrPartition {
         let report = |name: &TopicName| TopicReport {
             stream: name.stream.to_string(),
             topic: name.topic.to_string(),
         };
-        Place { upstream: report(upstream), downstream: report(downstream), partition }
+        TopicOrPartition { upstream: report(upstream), downstream: report(downstream), partition }
     }
 
     fn text(&self) -> String {

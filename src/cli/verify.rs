@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Exit, report};
 use crate::config::value;
 use crate::ops::verify::outcome::{self, Verified};
-use crate::ops::verify::{Scope, Start, Tally, VerifyRequest, verify_all};
+use crate::ops::verify::{MessageTally, VerifyRequest, VerifyScope, VerifyStart, verify_all};
 use crate::shard::driver::clock::wall;
 use crate::time::{Timestamp, UnixMicros};
 
@@ -64,11 +64,11 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
         Ok(config) => crate::ops::state::saved::without_cut_over(config),
         Err(errors) => return report::fail_config(args.json, &errors),
     };
-    let start = args.since.map_or(Start::First, Start::Since);
+    let start = args.since.map_or(VerifyStart::First, VerifyStart::Since);
     let request = VerifyRequest {
         source: args.source.as_deref(),
         topic: args.topic.as_deref(),
-        scope: Scope { start, share: args.sample.unwrap_or(1.0) },
+        scope: VerifyScope { start, share: args.sample.unwrap_or(1.0) },
     };
     let sources = match verify_all(&config, &request, || progress_bar(args.json)) {
         Ok(sources) => sources,
@@ -76,7 +76,7 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
     };
     let exit = outcome::worst(sources.iter().map(Verified::exit));
     if args.json {
-        let mut tally = Tally::default();
+        let mut tally = MessageTally::default();
         sources.iter().for_each(|source| tally += source.tally());
         let sources: Vec<_> = sources.iter().map(Verified::json).collect();
         let result = outcome::result(exit, tally);

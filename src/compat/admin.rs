@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use super::config::{Plan, routed};
-use crate::admin::overview::{ConfiguredSource, Daemon, Overview, RoutedView, SourceOverview};
+use crate::admin::overview::{ConfiguredSource, DaemonFacts, Overview, RoutedView, SourceOverview};
 use crate::admin::{
-    Board, Change, Exposition, FeedView, Liveness, ProcessUsage, Rates, Readiness, ShardView,
-    SourceFinding, StatusReport, Totals, report,
+    Change, Exposition, FeedView, Liveness, ProcessUsage, Rates, Readiness, ShardView,
+    SourceFinding, StatusCache, StatusReport, Totals, report,
 };
 use crate::batch::SourceKey;
 use crate::config::{Capabilities, CapturePlan, MirrorPlan};
@@ -32,7 +32,7 @@ pub struct DaemonInfo {
 impl DaemonInfo {
     /// Describes this process, started now.
     pub fn new(plan: &Plan, shards: u16) -> DaemonInfo {
-        daemon_info(&Daemon::new(&plan.into(), shards))
+        daemon_info(&DaemonFacts::new(&plan.into(), shards))
     }
 }
 
@@ -142,10 +142,10 @@ pub struct CaptureView {
     pub waiting_since: Option<Now>,
 }
 
-impl Board {
-    /// An empty board, on which every source is `Starting`.
-    pub fn new(info: DaemonInfo) -> Board {
-        Board::of((&info).into())
+impl StatusCache {
+    /// An empty status cache, on which every source is `Starting`.
+    pub fn new(info: DaemonInfo) -> StatusCache {
+        StatusCache::of((&info).into())
     }
 
     /// Replaces what readers see with the latest snapshot of every shard and all findings.
@@ -196,18 +196,18 @@ fn configured(SourceInfo { key, kind, from, to, guarantee }: SourceInfo) -> Conf
     ConfiguredSource { kind, capabilities, from, to, guarantee, ..ConfiguredSource::new(key) }
 }
 
-fn daemon_info(daemon: &Daemon) -> DaemonInfo {
-    let Daemon { version, pid, started_at, shards, sources, .. } = daemon.clone();
+fn daemon_info(daemon: &DaemonFacts) -> DaemonInfo {
+    let DaemonFacts { version, pid, started_at, shards, sources, .. } = daemon.clone();
     let sources = sources.into_iter().map(source_info).collect();
     DaemonInfo { version, pid, started_at, shards, sources }
 }
 
-impl From<&DaemonInfo> for Daemon {
-    fn from(info: &DaemonInfo) -> Daemon {
+impl From<&DaemonInfo> for DaemonFacts {
+    fn from(info: &DaemonInfo) -> DaemonFacts {
         let DaemonInfo { version, pid, started_at, shards, sources } = info.clone();
         let sources = sources.into_iter().map(configured).collect();
         let (requests, routes, runtime, reloads, gateway_clusters) = Default::default();
-        Daemon {
+        DaemonFacts {
             version,
             pid,
             started_at,

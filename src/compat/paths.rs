@@ -3,8 +3,12 @@
 //! Each module here is named after the module that lost the items, which re-exports it with a glob.
 #![allow(missing_docs, reason = "the items carry their own documentation")]
 
-pub mod admin { pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
-    SourceView, View, liveness, readiness, status_report}; }
+pub mod admin {
+    pub use crate::admin::StatusCache as Board;
+    pub use crate::compat::admin::{CaptureView, DaemonInfo, SourceInfo, SourceKind,
+    SourceView, View, liveness, readiness, status_report};
+}
+pub mod bench_relay { pub use crate::bench::relay::CopierKind as Who; }
 pub mod cli {
     pub use crate::{daemon::announce, ops::statedir};
     pub mod check_online { pub use crate::compat::cli::findings; }

@@ -60,12 +60,12 @@ pub(crate) enum Authorities {
 pub(crate) struct LoginPlan {
     /// As they were when the configuration was read.
     pub first: Credentials,
-    written: Written,
+    written: WrittenCredentials,
 }
 
 /// The keys of the credentials, as written.
 #[derive(Clone, Debug)]
-enum Written {
+enum WrittenCredentials {
     Password {
         username: Secret,
         password: Secret,
@@ -121,12 +121,14 @@ impl LoginPlan {
         let keys = ["connection_string", "token", "username", "password"].map(written);
         keys.iter().flatten().find(|text| text.contains("${file:"))?;
         let written = match keys.map(|text| text.map(Secret::from)) {
-            [Some(string), ..] => {
-                Written::ConnectionString { string, address: plan.addresses.first()?.clone(), tls }
-            }
-            [_, Some(token), ..] => Written::Token(token),
+            [Some(string), ..] => WrittenCredentials::ConnectionString {
+                string,
+                address: plan.addresses.first()?.clone(),
+                tls,
+            },
+            [_, Some(token), ..] => WrittenCredentials::Token(token),
             [_, _, username, password] => {
-                Written::Password { username: username?, password: password? }
+                WrittenCredentials::Password { username: username?, password: password? }
             }
         };
         Some(LoginPlan { first: plan.credentials.clone(), written })
@@ -139,12 +141,12 @@ impl LoginPlan {
             credential_problem(value.expose()).map_or(Ok(value), |it| Err(format!("{key}: {it}")))
         };
         Ok(match &self.written {
-            Written::Password { username, password } => Credentials::Password {
+            WrittenCredentials::Password { username, password } => Credentials::Password {
                 username: checked("username", username)?.expose().to_owned(),
                 password: checked("password", password)?,
             },
-            Written::Token(token) => Credentials::Token(checked("token", token)?),
-            Written::ConnectionString { string, address, tls } => {
+            WrittenCredentials::Token(token) => Credentials::Token(checked("token", token)?),
+            WrittenCredentials::ConnectionString { string, address, tls } => {
                 let now = connection_string::parse(expanded(string.expose(), secrets)?.expose());
                 let now = now.map_err(|said| format!("connection_string: {}", said.seen))?;
                 // These credentials must not go to the old server, or without their TLS.

@@ -14,14 +14,14 @@ use super::reader::{Section, short, words};
 use crate::secret::Secret;
 
 /// The clusters of a configuration file, valid or not.
-pub(super) struct Clusters {
+pub(super) struct DeclaredClusters {
     /// A cluster with errors has a key but no plan, so references to it are not reported as
     /// missing.
     by_key: BTreeMap<Arc<str>, Option<Arc<ClusterPlan>>>,
     pub access: BTreeMap<Arc<str>, AccessPlan>,
 }
 
-impl Clusters {
+impl DeclaredClusters {
     pub fn keys(&self) -> Vec<&str> {
         self.by_key.keys().map(AsRef::as_ref).collect()
     }
@@ -40,7 +40,7 @@ impl Clusters {
     }
 }
 
-pub(super) fn read(root: &Section<'_>) -> Clusters {
+pub(super) fn read(root: &Section<'_>) -> DeclaredClusters {
     let (mut by_key, mut access) = (BTreeMap::new(), BTreeMap::new());
     if let Some(section) = root.table("clusters") {
         for (key, cluster) in section.tables() {
@@ -50,7 +50,7 @@ pub(super) fn read(root: &Section<'_>) -> Clusters {
             access.extend(how.map(|how| (Arc::from(key), how)));
         }
     }
-    Clusters { by_key, access }
+    DeclaredClusters { by_key, access }
 }
 
 /// Whether two spellings name one address.

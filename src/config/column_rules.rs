@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use super::reader::{Section, Text, short, words};
+use super::reader::{ExpandedText, Section, short, words};
 use super::{RoutingPlan, TableName};
 
 const EXCLUDE: &str = "exclude_columns";
@@ -241,7 +241,7 @@ fn column_names(
 }
 
 /// The value of `text`, which was read from `key`, if it can be a column's name.
-pub(super) fn column_name(section: &Section<'_>, key: &str, text: Text) -> Option<String> {
+pub(super) fn column_name(section: &Section<'_>, key: &str, text: ExpandedText) -> Option<String> {
     if (1..=63).contains(&text.value.len()) && !text.value.contains('\0') {
         return Some(text.value);
     }

@@ -8,7 +8,7 @@
 use super::access::{TlsPlan, is_domain};
 use super::clusters::address_problem;
 use super::plan::Credentials;
-use super::reader::{Words, list, words};
+use super::reader::{FindingText, list, words};
 use super::secret::credential_problem;
 
 /// Longest connection string, bytes.
@@ -61,7 +61,7 @@ impl TlsWishes {
     }
 }
 
-pub(super) fn parse(text: &str) -> Result<ConnectionString, Words> {
+pub(super) fn parse(text: &str) -> Result<ConnectionString, FindingText> {
     const USE_KEYS: &str = "a password with '@' or ':' in it needs the keys address, username \
                             and password";
     if text.len() > LIMIT || text.contains(char::is_control) {
@@ -98,7 +98,7 @@ pub(super) fn parse(text: &str) -> Result<ConnectionString, Words> {
     Ok(ConnectionString { address: address.to_owned(), credentials, tls: parse_options(options)? })
 }
 
-pub(super) fn parse_options(options: &str) -> Result<TlsWishes, Words> {
+pub(super) fn parse_options(options: &str) -> Result<TlsWishes, FindingText> {
     let mut tls = TlsWishes::default();
     for (number, option) in (1..).zip(options.split('&')).filter(|_| !options.is_empty()) {
         let Some((key, value)) = option.split_once('=') else {
@@ -133,7 +133,7 @@ pub(super) fn parse_options(options: &str) -> Result<TlsWishes, Words> {
     Ok(tls)
 }
 
-fn bad(seen: impl Into<String>, advice: &str) -> Words {
+fn bad(seen: impl Into<String>, advice: &str) -> FindingText {
     let seen = format!("{} (the string is not shown)", seen.into());
     words(seen, "\"iggy+tcp://user:password@host:8090?tls=true\"", advice)
 }

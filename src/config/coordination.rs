@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::access::{self, TlsPlan};
 use super::clusters::{address_problem, is_cluster_key};
-use super::reader::{Section, Text, short, words};
+use super::reader::{ExpandedText, Section, short, words};
 use super::secret::{Secrets, credential_problem};
 use super::value::show_duration;
 use super::{Config, SourcePlan};
@@ -119,7 +119,7 @@ fn read_endpoints(section: &Section<'_>) -> Option<Vec<String>> {
         section.fail("etcd", words(seen, expected, "list the client URLs of etcd's members"));
         return None;
     }
-    let read = |(at, text): &(usize, Text)| {
+    let read = |(at, text): &(usize, ExpandedText)| {
         let refuse = |(seen, advice): (String, &str)| {
             section.fail_at(*at, "etcd", words(seen, URL_EXAMPLE, advice));
         };
@@ -138,7 +138,7 @@ fn read_endpoints(section: &Section<'_>) -> Option<Vec<String>> {
 }
 
 /// `scheme://host:port`, or what was seen and what to do.
-fn endpoint(text: &Text) -> Result<String, (String, &'static str)> {
+fn endpoint(text: &ExpandedText) -> Result<String, (String, &'static str)> {
     if text.value.contains('@') {
         let advice = "leave out user and password here; they are keys of their own";
         return Err(("a URL with '@' in it".to_owned(), advice));

@@ -9,21 +9,25 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use super::clusters::{Clusters, canonical_address};
+use super::clusters::{DeclaredClusters, canonical_address};
 use super::mirror_options::BadRecordPolicy;
-use super::reader::{Document, Words, words};
+use super::reader::{Document, FindingText, words};
 use super::sources::iggy::Edge;
-use super::sources::{Routed, SourcePlan, Sources};
+use super::sources::{DeclaredSources, LocatedRouted, SourcePlan};
 use crate::batch::TopicName;
 
 /// A topic of a cluster; clusters are numbered by identity, not by key.
-type Node<'e> = (usize, &'e TopicName);
+type ClusterTopic<'e> = (usize, &'e TopicName);
 
-pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sources) {
+pub(super) fn check(
+    doc: &Document<'_>,
+    clusters: &DeclaredClusters,
+    sources: &mut DeclaredSources,
+) {
     let edges = &sources.edges;
     let identities = identify(clusters, edges);
     let identity = |key: &str| identities.get(key).copied().unwrap_or(usize::MAX);
-    let mut written: HashMap<Node<'_>, usize> = HashMap::new();
+    let mut written: HashMap<ClusterTopic<'_>, usize> = HashMap::new();
     let mut graph = Graph::default();
     for (index, edge) in edges.iter().enumerate() {
         let from = (identity(&edge.from), &edge.topic.upstream);
@@ -43,7 +47,7 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
         graph.add(from, to, index);
     }
     refuse_routed_circles(doc, &graph, &sources.routed, &identity);
-    for Routed { plan, path, at } in &mut sources.routed {
+    for LocatedRouted { plan, path, at } in &mut sources.routed {
         let reads =
             plan.mirror().filter(|it| identity(&it.from.key) == identity(&plan.delivery.to.key));
         let reads: Vec<TopicName> =
@@ -69,7 +73,7 @@ pub(super) fn check(doc: &Document<'_>, clusters: &Clusters, sources: &mut Sourc
 }
 
 /// Refuses a dead-letter topic that a mirror writes, or would write once a pattern finds a match.
-fn dead_letters(doc: &Document<'_>, sources: &Sources, identity: impl Fn(&str) -> usize) {
+fn dead_letters(doc: &Document<'_>, sources: &DeclaredSources, identity: impl Fn(&str) -> usize) {
     let mirrors = || sources.mirrors.iter().map(|it| (it, &sources.mirror_options[&it.key]));
     for (plan, options) in mirrors() {
         let BadRecordPolicy::DeadLetter(topic) = &options.on_bad_record else { continue };
@@ -91,7 +95,7 @@ fn dead_letters(doc: &Document<'_>, sources: &Sources, identity: impl Fn(&str) -
 }
 
 /// Refuses two sources on one slot, because each would consume the other's changes.
-fn shared_slots(doc: &Document<'_>, routed: &[Routed]) {
+fn shared_slots(doc: &Document<'_>, routed: &[LocatedRouted]) {
     let captures = routed.iter().filter_map(|source| Some((source, source.plan.capture()?)));
     for (index, (source, capture)) in captures.clone().enumerate() {
         let first = captures.clone().take(index).find(|(_, other)| {
@@ -109,7 +113,7 @@ fn shared_slots(doc: &Document<'_>, routed: &[Routed]) {
 }
 
 /// Numbers the clusters so that two keys with a common address get one number.
-fn identify<'c>(clusters: &'c Clusters, edges: &'c [Edge]) -> BTreeMap<&'c str, usize> {
+fn identify<'c>(clusters: &'c DeclaredClusters, edges: &'c [Edge]) -> BTreeMap<&'c str, usize> {
     let mut by_address: HashMap<String, usize> = HashMap::new();
     let mut by_key: BTreeMap<&str, usize> = BTreeMap::new();
     for (number, plan) in clusters.usable().enumerate() {
@@ -134,17 +138,17 @@ fn identify<'c>(clusters: &'c Clusters, edges: &'c [Edge]) -> BTreeMap<&'c str, 
 /// Accepted edges by the topic they read.
 #[derive(Default)]
 struct Graph<'e> {
-    next: HashMap<Node<'e>, Vec<(Node<'e>, usize)>>,
+    next: HashMap<ClusterTopic<'e>, Vec<(ClusterTopic<'e>, usize)>>,
 }
 
 impl<'e> Graph<'e> {
-    fn add(&mut self, from: Node<'e>, to: Node<'e>, edge: usize) {
+    fn add(&mut self, from: ClusterTopic<'e>, to: ClusterTopic<'e>, edge: usize) {
         self.next.entry(from).or_default().push((to, edge));
     }
 
     /// The edges of a shortest path from `start` to `end`, in order.
-    fn path(&self, start: Node<'e>, end: Node<'e>) -> Option<Vec<usize>> {
-        let mut came_by: HashMap<Node<'e>, (Node<'e>, usize)> = HashMap::new();
+    fn path(&self, start: ClusterTopic<'e>, end: ClusterTopic<'e>) -> Option<Vec<usize>> {
+        let mut came_by: HashMap<ClusterTopic<'e>, (ClusterTopic<'e>, usize)> = HashMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(node) = queue.pop_front() {
             if node == end {
@@ -172,7 +176,7 @@ impl<'e> Graph<'e> {
 fn refuse_routed_circles(
     doc: &Document<'_>,
     mirrors: &Graph<'_>,
-    routed: &[Routed],
+    routed: &[LocatedRouted],
     identity: &impl Fn(&str) -> usize,
 ) {
     let destinations: Vec<_> = routed.iter().map(|it| it.plan.delivery.literals()).collect();
@@ -200,7 +204,7 @@ fn refuse_routed_circles(
     }
 }
 
-fn onto_itself(edge: &Edge) -> Words {
+fn onto_itself(edge: &Edge) -> FindingText {
     let topic = &edge.topic.upstream;
     let place = if edge.from == edge.to {
         format!("cluster {:?}", edge.from)
@@ -214,7 +218,7 @@ fn onto_itself(edge: &Edge) -> Words {
     )
 }
 
-fn second_feed(doc: &Document<'_>, edge: &Edge, first: &Edge) -> Words {
+fn second_feed(doc: &Document<'_>, edge: &Edge, first: &Edge) -> FindingText {
     let topic = &edge.topic.downstream;
     let line = doc.line_of(first.at);
     let place = if edge.to == first.to {
@@ -229,7 +233,7 @@ fn second_feed(doc: &Document<'_>, edge: &Edge, first: &Edge) -> Words {
     )
 }
 
-fn into_a_mirror(doc: &Document<'_>, topic: &TopicName, first: &Edge) -> Words {
+fn into_a_mirror(doc: &Document<'_>, topic: &TopicName, first: &Edge) -> FindingText {
     let line = doc.line_of(first.at);
     words(
         format!("{} on line {line} already writes to {topic} on {:?}", first.path, first.to),
@@ -238,7 +242,7 @@ fn into_a_mirror(doc: &Document<'_>, topic: &TopicName, first: &Edge) -> Words {
     )
 }
 
-fn circle(doc: &Document<'_>, edge: &Edge, edges: &[Edge], path: &[usize]) -> Words {
+fn circle(doc: &Document<'_>, edge: &Edge, edges: &[Edge], path: &[usize]) -> FindingText {
     let advice = "remove one direction, or rename with to_stream or to_topic so that each \
                   direction has topics of its own";
     let back: Vec<String> = path

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::budget::SHARD_BUFFERS;
 use super::plan::{DaemonPlan, LogFormat, Shards};
-use super::reader::{Document, Section, Words, list, nearest, short, words};
+use super::reader::{Document, FindingText, Section, list, nearest, short, words};
 
 /// A larger value exceeds any machine's cores and is taken for a typo.
 const MOST_SHARDS: u64 = 1024;
@@ -64,7 +64,7 @@ const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
 
 // The filter's parser takes any bare word as a module name, so a typo such as "inof" would disable
 // all logs. Here a bare word must be a level.
-fn level_problem(filter: &str) -> Option<Words> {
+fn level_problem(filter: &str) -> Option<FindingText> {
     for directive in filter.split(',') {
         let level = directive.rsplit('=').next().unwrap_or_default().trim();
         if !LEVELS.contains(&level.to_lowercase().as_str()) {

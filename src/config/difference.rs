@@ -13,7 +13,7 @@ const FIXED_TABLES: [&str; 3] = ["daemon", "admin", "coordination"];
 
 /// The difference between the running configuration and a new one.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct ConfigDifference {
     pub added: Vec<SourceKey>,
     pub removed: Vec<SourceKey>,
     /// Each with the keys that have changed.
@@ -25,11 +25,11 @@ pub(crate) struct Difference {
     pub fixed: Vec<String>,
 }
 
-impl Difference {
+impl ConfigDifference {
     /// Both configurations are complete: their mappings have been fetched.
-    pub fn between(old: &Config, new: &Config) -> Difference {
+    pub fn between(old: &Config, new: &Config) -> ConfigDifference {
         let keys = |table, name| old.settings.differences(&new.settings, table, name);
-        let mut difference = Difference::default();
+        let mut difference = ConfigDifference::default();
         difference.fixed.extend(FIXED_TABLES.into_iter().flat_map(|table| keys(table, None)));
         let clusters = old.clusters.keys().chain(new.clusters.keys());
         let clusters: BTreeMap<_, _> = clusters
@@ -137,20 +137,22 @@ mapping = { one = { stream = "r", topic = "one" } }
         Config::parse(text, "t.toml", &Fixed(secret)).unwrap_or_else(|errors| panic!("{errors}"))
     }
 
-    fn after(old: &str, new: &str) -> Difference {
+    fn after(old: &str, new: &str) -> ConfigDifference {
         assert!(FILE.contains(old), "{old}");
-        Difference::between(&parse(FILE, "one"), &parse(&FILE.replacen(old, new, 1), "one"))
+        ConfigDifference::between(&parse(FILE, "one"), &parse(&FILE.replacen(old, new, 1), "one"))
     }
 
-    fn changed(difference: &Difference) -> String {
+    fn changed(difference: &ConfigDifference) -> String {
         let shown = |(source, keys): (&SourceKey, &Vec<String>)| format!("{source}: {keys:?}");
         difference.changed.iter().map(shown).collect::<Vec<_>>().join("; ").replace('"', "")
     }
 
     #[test]
     fn other_text_with_the_same_meaning_is_no_difference() {
-        let same =
-            Difference { unchanged: vec!["copy".into(), "copy2".into()], ..Difference::default() };
+        let same = ConfigDifference {
+            unchanged: vec!["copy".into(), "copy2".into()],
+            ..ConfigDifference::default()
+        };
         for (old, new) in [
             ("from = \"a\"\nto = \"b\"", "to = 'b' # the copy\n\nfrom = 'a'"),
             ("{ stream = \"s\", topic = \"t\" }", "{topic = \"t\", stream = \"s\"}"),
@@ -185,7 +187,7 @@ mapping = { one = { stream = "r", topic = "one" } }
     #[test]
     fn a_new_secret_mapping_or_order_of_transforms_is_a_change() {
         let old = parse(FILE, "one");
-        let to = |new: &Config| changed(&Difference::between(&old, new));
+        let to = |new: &Config| changed(&ConfigDifference::between(&old, new));
         assert_eq!(to(&parse(FILE, "two")), "copy: [clusters.a.token]");
 
         let first = "[sources.copy2.transforms.delete_fields]\nfields = [\"x\"]\n";
@@ -219,8 +221,8 @@ mapping = { one = { stream = "r", topic = "one" } }
                  include = [{{ stream = {stream:?}, topic = {topic:?} }}]\n"
             );
             let with = parse(&format!("{FILE}{capture}{mirror}"), "one");
-            assert_eq!(changed(&Difference::between(&without, &with)), expected);
-            assert_eq!(changed(&Difference::between(&with, &without)), expected);
+            assert_eq!(changed(&ConfigDifference::between(&without, &with)), expected);
+            assert_eq!(changed(&ConfigDifference::between(&with, &without)), expected);
         }
     }
 
@@ -228,13 +230,13 @@ mapping = { one = { stream = "r", topic = "one" } }
     fn sources_and_clusters_come_and_go_and_the_daemon_needs_a_restart() {
         let text =
             FILE.replace("copy2", "other") + "[clusters.c]\naddress = \"c:1\"\ntoken = \"t\"";
-        let difference = Difference::between(&parse(FILE, "one"), &parse(&text, "one"));
-        let expected = Difference {
+        let difference = ConfigDifference::between(&parse(FILE, "one"), &parse(&text, "one"));
+        let expected = ConfigDifference {
             added: vec!["other".into()],
             removed: vec!["copy2".into()],
             unchanged: vec!["copy".into()],
             clusters: ["c".into()].into(),
-            ..Difference::default()
+            ..ConfigDifference::default()
         };
         assert_eq!(difference, expected);
         assert_eq!(after("[daemon]", "[daemon]\nshards = 1").fixed, ["daemon.shards"]);

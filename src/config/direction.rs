@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::reader::{Section, words};
-use super::sources::Sources;
+use super::sources::DeclaredSources;
 use super::{Config, MirrorOptions, MirrorPlan, TopicPlan};
 use crate::batch::Direction;
 
@@ -92,7 +92,12 @@ fn swap_names(topic: &mut TopicPlan) {
 }
 
 /// Gives each mirror of a file its direction, before the checks across sources.
-pub(super) fn apply(root: &Section<'_>, dir: &Path, find: Directions<'_>, sources: &mut Sources) {
+pub(super) fn apply(
+    root: &Section<'_>,
+    dir: &Path,
+    find: Directions<'_>,
+    sources: &mut DeclaredSources,
+) {
     for plan in &mut sources.mirrors {
         let section = root.table_or_empty("sources").table_or_empty(&plan.key);
         let file = path(dir, &plan.key);

@@ -11,7 +11,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::admin::{AdminAccess, read_access};
-use super::describe::{self, Node};
+use super::describe::{self, ConfigNode};
 use super::direction::{self, Directions};
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::iggy_connectors::{self, unmarked};
@@ -53,7 +53,7 @@ impl Config {
 }
 
 /// The plan of the file at `path`, and its effective configuration with the secrets masked.
-pub(crate) fn read_effective(path: &Path) -> Result<(Config, Node), ConfigErrors> {
+pub(crate) fn read_effective(path: &Path) -> Result<(Config, ConfigNode), ConfigErrors> {
     if let Some(file) = unmarked(path) {
         return iggy_connectors::read_effective(file);
     }

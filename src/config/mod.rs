@@ -53,12 +53,12 @@ use std::sync::Arc;
 
 use toml::de::DeTable;
 
-use reader::{Words, words};
+use reader::{FindingText, words};
 
 pub(crate) use capture_options::CaptureOptions;
 pub(crate) use column_rules::{ColumnFilter, ColumnList, ColumnRules};
 pub(crate) use coordination::{ClientTls, CoordinationPlan};
-pub(crate) use difference::Difference;
+pub(crate) use difference::ConfigDifference;
 pub(crate) use idle_pace::IdlePace;
 pub(crate) use iggy_api::{IggyApi, IggyConnector};
 pub(crate) use iggy_connectors::RefusedSource;
@@ -79,20 +79,20 @@ pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
 pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};
 #[cfg(test)]
 pub(crate) use sources::mqtt::tests::parse as parse_mqtt;
-pub(crate) use sources::mqtt::{Filter as MqttFilter, MqttPlan, Protocol as MqttProtocol};
+pub(crate) use sources::mqtt::{MqttPlan, MqttVersion as MqttProtocol, TopicFilter as MqttFilter};
 pub(crate) use sources::plugin::{Abi, PluginPlan};
 pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};
 #[cfg(test)]
 pub(crate) use sources::poller::tests::parse as parse_poller;
-pub(crate) use sources::poller::{PollerPlan, Upstream};
-pub(crate) use sources::postgres_poll::custom_query::Token as QueryToken;
+pub(crate) use sources::poller::{PollerPlan, PollerUpstream};
+pub(crate) use sources::postgres_poll::custom_query::QueryToken;
 pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;
 pub(crate) use transforms::Transform;
 #[cfg(test)]
 pub(crate) use transforms::encode::parse_avro_schema;
-pub(crate) use transforms::encode::{AvroType, Encoding};
+pub(crate) use transforms::encode::{AvroType, PayloadEncoding};
 pub(crate) use transforms::fields::{
     Assignment, Computed, Edit, FieldCondition, FieldFilter, FieldPattern, FieldTransform,
     FieldValue, JsonType, ObjectEdit, TextPattern, ValuePattern,
@@ -147,7 +147,7 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
         return Err(doc.take_errors());
     };
     let (access, clusters) = (clusters.access.clone(), clusters.plans());
-    let mut settings = describe::Settings::of(&table, &doc.record);
+    let mut settings = describe::SettingDigests::of(&table, &doc.record);
     // The digests follow the references in connection strings.
     if coordination.is_some() && root.credentials().is_some() {
         settings.public_digests = describe::public_digests(&doc.record, &root, &clusters);
@@ -196,12 +196,12 @@ pub(crate) fn check_budget(root: &reader::Section<'_>, daemon: &DaemonPlan) {
     {
         section.fail(
             "max_buffered_bytes",
-            Words { seen: short.seen(), expected: short.expected(), advice: short.advice() },
+            FindingText { seen: short.seen(), expected: short.expected(), advice: short.advice() },
         );
     }
 }
 
 /// The finding for a required table that is missing.
-fn absent(what: &str, example: &str) -> Words {
+fn absent(what: &str, example: &str) -> FindingText {
     words(format!("{what} is missing"), format!("a table such as {example}"), "add the table")
 }

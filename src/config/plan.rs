@@ -52,7 +52,7 @@ pub(crate) struct Config {
     /// The connectors of Iggy's files that are left out. A file of ours is refused as a whole.
     pub refused: Vec<RefusedSource>,
     /// What a reload compares.
-    pub settings: super::describe::Settings,
+    pub settings: super::describe::SettingDigests,
 }
 
 impl Config {

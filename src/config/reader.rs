@@ -17,13 +17,13 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use super::describe::{Node, Record, Used, keys};
+use super::describe::{ConfigNode, RecordedKeys, Used, keys};
 use super::direction::Directions;
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
 pub(super) use super::wording::dotted;
-pub(crate) use super::wording::{Words, list, nearest, short, words};
+pub(crate) use super::wording::{FindingText, list, nearest, short, words};
 use crate::secret::Secret;
 
 /// The file being read, and its findings so far.
@@ -34,7 +34,7 @@ pub(crate) struct Document<'d> {
     credentials: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
-    pub(super) record: Record,
+    pub(super) record: RecordedKeys,
     pub(super) directions: Option<Directions<'d>>,
 }
 
@@ -42,14 +42,14 @@ pub(crate) struct Document<'d> {
 static NOTHING: LazyLock<DeTable<'static>> = LazyLock::new(DeTable::new);
 
 /// A string value with its references replaced.
-pub(crate) struct Text {
+pub(crate) struct ExpandedText {
     /// The expanded value.
     pub value: String,
     /// The text as written, which a finding may show.
     pub shown: String,
 }
 
-impl Text {
+impl ExpandedText {
     /// Whether it is this enumerated value, in any letter case.
     pub fn is(&self, word: &str) -> bool {
         self.value.eq_ignore_ascii_case(word)
@@ -75,7 +75,7 @@ impl<'d> Document<'d> {
         credentials: bool,
     ) -> Document<'d> {
         let (findings, warnings) = (RefCell::default(), RefCell::default());
-        let (record, directions) = (Record::default(), None);
+        let (record, directions) = (RecordedKeys::default(), None);
         Document { text, file, secrets, credentials, findings, warnings, record, directions }
     }
 
@@ -109,17 +109,17 @@ impl<'d> Document<'d> {
         self.fail(at, key, said);
     }
 
-    pub(super) fn fail(&self, at: usize, key: String, said: Words) {
+    pub(super) fn fail(&self, at: usize, key: String, said: FindingText) {
         self.findings.borrow_mut().push(self.finding(at, key, said));
     }
 
     /// Records a warning, which does not prevent the plan.
-    pub(super) fn warn(&self, at: usize, key: String, said: Words) {
+    pub(super) fn warn(&self, at: usize, key: String, said: FindingText) {
         self.warnings.borrow_mut().push(self.finding(at, key, said));
     }
 
-    fn finding(&self, at: usize, key: String, said: Words) -> ConfigError {
-        let Words { seen, expected, advice } = said;
+    fn finding(&self, at: usize, key: String, said: FindingText) -> ConfigError {
+        let FindingText { seen, expected, advice } = said;
         let at = Some(Position::of(self.text, at));
         ConfigError { file: self.file.to_owned(), at, key, seen, expected, advice }
     }
@@ -172,14 +172,14 @@ impl<'t> Section<'t> {
     }
 
     /// Records the default of `key` if the key is absent.
-    pub fn record_default(&self, key: &str, default: impl Into<Node>) {
+    pub fn record_default(&self, key: &str, default: impl Into<ConfigNode>) {
         if !self.has(key) {
             self.record(key, Used::Value(default.into()));
         }
     }
 
     /// The value that was `read` from `key`, or else the default. Records the result.
-    pub fn or<T: Clone + Into<Node>>(&self, key: &str, read: Option<T>, default: T) -> T {
+    pub fn or<T: Clone + Into<ConfigNode>>(&self, key: &str, read: Option<T>, default: T) -> T {
         let value = read.unwrap_or(default);
         self.record(key, Used::Value(value.clone().into()));
         value
@@ -208,29 +208,29 @@ impl<'t> Section<'t> {
     }
 
     /// Records a finding at a key's value, or at the table if the key is absent.
-    pub fn fail(&self, key: &str, said: Words) {
+    pub fn fail(&self, key: &str, said: FindingText) {
         let at = self.table.get(key).map_or(self.at, |value| value.span().start);
         self.doc.fail(at, self.path_of(key), said);
     }
 
     /// Records a finding at an offset within a key's value.
-    pub fn fail_at(&self, at: usize, key: &str, said: Words) {
+    pub fn fail_at(&self, at: usize, key: &str, said: FindingText) {
         self.doc.fail(at, self.path_of(key), said);
     }
 
     /// Like [`Section::fail`], as a warning.
-    pub fn warn(&self, key: &str, said: Words) {
+    pub fn warn(&self, key: &str, said: FindingText) {
         let at = self.table.get(key).map_or(self.at, |value| value.span().start);
         self.doc.warn(at, self.path_of(key), said);
     }
 
     /// Like [`Section::fail_here`], as a warning.
-    pub fn warn_here(&self, said: Words) {
+    pub fn warn_here(&self, said: FindingText) {
         self.doc.warn(self.at, self.path.clone(), said);
     }
 
     /// Records a finding at the table itself.
-    pub fn fail_here(&self, said: Words) {
+    pub fn fail_here(&self, said: FindingText) {
         self.doc.fail(self.at, self.path.clone(), said);
     }
 
@@ -353,13 +353,13 @@ impl<'t> Section<'t> {
         Some(sections)
     }
 
-    pub fn text(&self, key: &str) -> Option<Text> {
+    pub fn text(&self, key: &str) -> Option<ExpandedText> {
         let value = self.table.get(key)?;
         self.text_of(key, value)
     }
 
     /// The strings of an array, each with its byte offset.
-    pub fn texts(&self, key: &str, example: &str) -> Option<Vec<(usize, Text)>> {
+    pub fn texts(&self, key: &str, example: &str) -> Option<Vec<(usize, ExpandedText)>> {
         let value = self.table.get(key)?;
         let DeValue::Array(items) = value.get_ref() else {
             self.wrong_type(key, value.get_ref(), "an array of strings", example);
@@ -389,7 +389,7 @@ impl<'t> Section<'t> {
             return Some("not read".into());
         }
         // The text as written may be the secret itself, so both strings are wiped on every path.
-        let Text { value: text, shown } = self.text_of(key, value)?;
+        let ExpandedText { value: text, shown } = self.text_of(key, value)?;
         let (text, _shown) = (Secret::from(text), Secret::from(shown));
         let Some(problem) = secret::credential_problem(text.expose()) else { return Some(text) };
         self.fail(
@@ -516,7 +516,7 @@ impl<'t> Section<'t> {
     }
 
     /// Records that `text` is none of the `allowed` words.
-    pub fn refuse_word(&self, key: &str, text: &Text, allowed: &[&str]) {
+    pub fn refuse_word(&self, key: &str, text: &ExpandedText, allowed: &[&str]) {
         let expected = format!("one of {}", list(allowed));
         let advice = match nearest(&text.value, allowed) {
             Some(near) => format!("did you mean {near:?}?"),
@@ -559,7 +559,7 @@ impl<'t> Section<'t> {
         }
     }
 
-    pub fn text_of(&self, key: &str, value: &Spanned<DeValue<'t>>) -> Option<Text> {
+    pub fn text_of(&self, key: &str, value: &Spanned<DeValue<'t>>) -> Option<ExpandedText> {
         let DeValue::String(raw) = value.get_ref() else {
             let said = words(describe(value.get_ref()), "a string", "put the value in quotes");
             self.doc.fail(value.span().start, self.path_of(key), said);
@@ -572,11 +572,10 @@ impl<'t> Section<'t> {
                     self.doc.record.set_expansion(value.span().start, text);
                 }
                 let value = expanded.unwrap_or_else(|| shown.clone());
-                Some(Text { value, shown })
+                Some(ExpandedText { value, shown })
             }
-            Err(bad) => {
-                let said = words(bad.seen, bad.expected, bad.advice);
-                self.doc.fail(value.span().start, self.path_of(key), said);
+            Err(finding) => {
+                self.doc.fail(value.span().start, self.path_of(key), finding);
                 None
             }
         }

@@ -4,7 +4,7 @@
 
 use super::capture_plan::{Expectation, TableName};
 use super::describe::keys;
-use super::reader::{Section, Words, words};
+use super::reader::{FindingText, Section, words};
 use super::routed::DeliveryPlan;
 use super::sources::postgres_cdc::parse_table;
 
@@ -124,7 +124,7 @@ fn refuse(section: &Section<'_>, error: SampleError) {
     section.fail(key, words(format!("the source {error}"), "payload and expect", "remove the key"));
 }
 
-fn row_problem(row: &str) -> Option<Words> {
+fn row_problem(row: &str) -> Option<FindingText> {
     let seen = match serde_json::from_str::<serde_json::Value>(row) {
         Ok(value) if value.is_object() => return None,
         Ok(_) => "JSON, but no object".to_owned(),

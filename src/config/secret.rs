@@ -4,6 +4,7 @@
 //! An expanded value is never shown, so errors contain only the name of the variable or file.
 //! References within an expanded value are not expanded again.
 
+use super::wording::FindingText;
 use crate::secret::Secret;
 
 /// Resolves references. The real implementation reads the process's environment and files.
@@ -48,16 +49,8 @@ pub enum SecretError {
     },
 }
 
-/// A reference that has no value.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct BadReference {
-    pub seen: String,
-    pub expected: &'static str,
-    pub advice: String,
-}
-
 /// The text with its references replaced; `None` if it has none.
-pub(super) fn expand(raw: &str, secrets: &dyn Secrets) -> Result<Option<String>, BadReference> {
+pub(super) fn expand(raw: &str, secrets: &dyn Secrets) -> Result<Option<String>, FindingText> {
     if !raw.contains("${") {
         return Ok(None);
     }
@@ -79,14 +72,14 @@ pub(super) fn expand(raw: &str, secrets: &dyn Secrets) -> Result<Option<String>,
     Ok(Some(parts.iter().map(Secret::expose).collect::<Vec<_>>().concat()))
 }
 
-fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReference> {
+fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, FindingText> {
     if let Some(name) = reference.strip_prefix("env:") {
         if !is_variable_name(name) {
             return Err(malformed("an ${env:…} reference without a proper variable name"));
         }
-        return secrets.env(name).map(Secret::from).map_err(|error| BadReference {
+        return secrets.env(name).map(Secret::from).map_err(|error| FindingText {
             seen: format!("environment variable {name} {error}"),
-            expected: "a variable that holds the value",
+            expected: "a variable that holds the value".to_owned(),
             advice: format!("set {name} for the process, or use ${{file:/path}}"),
         });
     }
@@ -94,9 +87,9 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, BadReferenc
         if !path.starts_with('/') {
             return Err(malformed("a ${file:…} reference without an absolute path"));
         }
-        let content = secrets.file(path).map(Secret::from).map_err(|error| BadReference {
+        let content = secrets.file(path).map(Secret::from).map_err(|error| FindingText {
             seen: format!("file {path:?} {error}"),
-            expected: "a readable text file that holds the value",
+            expected: "a readable text file that holds the value".to_owned(),
             advice: format!(
                 "create {path:?} or let the user that runs tidegate read it, or use ${{env:NAME}}"
             ),
@@ -141,15 +134,15 @@ pub(super) fn redacted(text: &str) -> String {
 }
 
 // A malformed reference may be a password that contains "${", so its text is not shown.
-fn malformed(seen: &str) -> BadReference {
-    BadReference {
+fn malformed(seen: &str) -> FindingText {
+    FindingText {
         seen: seen.to_owned(),
-        expected: "${env:NAME} or ${file:/path}",
+        expected: "${env:NAME} or ${file:/path}".to_owned(),
         advice: "correct the reference; write $${ where a literal ${ is meant".to_owned(),
     }
 }
 
-fn unfinished() -> BadReference {
+fn unfinished() -> FindingText {
     malformed("a \"${\" without its closing brace")
 }
 

@@ -5,7 +5,8 @@
 use super::secret;
 
 /// The text of a finding: seen, expected and advice.
-pub(crate) struct Words {
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FindingText {
     pub seen: String,
     pub expected: String,
     pub advice: String,
@@ -16,8 +17,8 @@ pub(crate) fn words(
     seen: impl Into<String>,
     expected: impl Into<String>,
     advice: impl Into<String>,
-) -> Words {
-    Words { seen: seen.into(), expected: expected.into(), advice: advice.into() }
+) -> FindingText {
+    FindingText { seen: seen.into(), expected: expected.into(), advice: advice.into() }
 }
 
 /// `"a", "b", "c"`.

@@ -26,7 +26,7 @@ use super::{Control, source_lock};
 use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
-use crate::config::{Config, Difference, RoutedPlan};
+use crate::config::{Config, ConfigDifference, RoutedPlan};
 use crate::shard::admin_command::{Answer, Refused, Reopen, ReopenCommand};
 use crate::shard::driver::files;
 use crate::shard::driver::resolve::ResolverThread;
@@ -111,7 +111,7 @@ pub(super) fn spawn(
 /// A configuration that can be applied.
 struct LoadedConfig {
     config: Arc<Config>,
-    difference: Difference,
+    difference: ConfigDifference,
     /// The sources whose mapping could not be fetched. One that runs keeps the mapping that it has.
     unmapped: StartFailures,
 }
@@ -257,7 +257,7 @@ impl Reloader {
 
     async fn apply(&mut self, change: LoadedConfig) -> Option<ReloadReport> {
         let LoadedConfig { config, difference, unmapped } = change;
-        let Difference { added, removed, changed, unchanged, clusters, .. } = difference;
+        let ConfigDifference { added, removed, changed, unchanged, clusters, .. } = difference;
         let stopped = removed.iter().chain(changed.keys()).cloned().collect();
         let started: BTreeSet<_> = added.iter().chain(changed.keys()).cloned().collect();
         let (unmapped, kept): (StartFailures, StartFailures) =
@@ -402,7 +402,7 @@ fn compare(old: &Config, mut new: Config, failed: &StartFailures) -> Result<Load
             kept.map_err(|_| cause.clone())?;
         }
     }
-    let mut difference = Difference::between(old, &new);
+    let mut difference = ConfigDifference::between(old, &new);
     let would_stop = |key| difference.changed.contains_key(key) && !failed.contains_key(key);
     if let Some((_, cause)) = unmapped.iter().find(|(key, _)| would_stop(*key)) {
         return Err(cause.clone());

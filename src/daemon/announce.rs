@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::iter::repeat;
 use std::time::Instant;
 
-use super::outages::{Outages, Part, Place};
+use super::outages::{AffectedPart, OutagePlace, Outages};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SourceFinding};
@@ -57,7 +57,7 @@ impl Announcer {
         let routed = shards.iter().flat_map(|it| &it.routed).map(|feed| feed.id);
         let kept: HashSet<FeedId> = mirrors.chain(routed).collect();
         for (id, _) in self.feeds.extract_if(|id, _| !kept.contains(id)) {
-            self.outages.handle_end(&Part::Feed(id), Status::Stopped);
+            self.outages.handle_end(&AffectedPart::Feed(id), Status::Stopped);
             self.have_run.remove(&id);
             self.gaps.remove(&id);
             self.epochs.remove(&id);
@@ -71,13 +71,13 @@ impl Announcer {
             if self.feeds.insert(feed.id, now) != Some(now) {
                 let topic = feed.upstream.to_string();
                 let advice = self.advisor.fill(feed.condition.advice, &feed.names());
-                let at = Place {
+                let at = OutagePlace {
                     source: &feed.source,
                     topic: &topic,
                     partition: Some(feed.partition),
                     advice: &advice,
                 };
-                self.log_condition(Part::Feed(feed.id), at, &feed.condition);
+                self.log_condition(AffectedPart::Feed(feed.id), at, &feed.condition);
             }
             self.announce_gaps(feed);
             self.announce_epoch(feed, &status.offsets.maps);
@@ -99,24 +99,28 @@ impl Announcer {
                 ((source.clone(), topic.clone()), (condition.status, condition.reason));
             if !before.get(&key).is_some_and(|known| known.contains(&now)) {
                 let advice = self.advisor.fill(condition.advice, &finding.names());
-                let at = Place { source, topic: &topic, partition: None, advice: &advice };
-                self.log_condition(Part::Finding(source.clone(), topic.clone()), at, condition);
+                let at = OutagePlace { source, topic: &topic, partition: None, advice: &advice };
+                self.log_condition(
+                    AffectedPart::Finding(source.clone(), topic.clone()),
+                    at,
+                    condition,
+                );
             }
             self.findings.entry(key).or_default().push(now);
         }
         for (source, topic) in before.into_keys().filter(|key| !self.findings.contains_key(key)) {
-            self.outages.handle_end(&Part::Finding(source, topic), Status::Running);
+            self.outages.handle_end(&AffectedPart::Finding(source, topic), Status::Running);
         }
     }
 
-    fn log_condition(&mut self, part: Part, at: Place<'_>, condition: &Condition) {
+    fn log_condition(&mut self, part: AffectedPart, at: OutagePlace<'_>, condition: &Condition) {
         let (Condition { status, reason, .. }, (detail, _)) = (condition, split_detail(condition));
         if *status == Status::Degraded {
             return self.outages.handle_degraded(Instant::now(), part, at, condition);
         }
         // A new attempt does not end an outage.
         let was_out = *status != Status::Starting && self.outages.handle_end(&part, *status);
-        let (source, Place { topic, partition, advice, .. }, status) =
+        let (source, OutagePlace { topic, partition, advice, .. }, status) =
             (&**at.source, at, status.as_str());
         match (condition.status, part) {
             (Status::Error, _) => {
@@ -125,7 +129,7 @@ impl Announcer {
                     source, topic, partition, status, reason, detail, advice, "stopped"
                 );
             }
-            (Status::Running, Part::Feed(id))
+            (Status::Running, AffectedPart::Feed(id))
                 if self.have_run.insert(id) || (!was_out && reason.is_empty()) =>
             {
                 tracing::info!(target: LOG_TARGET, source, topic, partition, "running");
@@ -156,8 +160,9 @@ impl Announcer {
         let now = (feed.condition.status, feed.condition.reason);
         if self.feeds.insert(feed.id, now) != Some(now) {
             let advice = feed.advice(&self.advisor);
-            let at = Place { source: &feed.source, topic: "", partition: None, advice: &advice };
-            self.log_condition(Part::Feed(feed.id), at, &feed.condition);
+            let at =
+                OutagePlace { source: &feed.source, topic: "", partition: None, advice: &advice };
+            self.log_condition(AffectedPart::Feed(feed.id), at, &feed.condition);
         }
         let slot = feed.status.slot.as_ref();
         if let Some(SlotStatus { slot, gaps, gap_count, .. }) = slot {

@@ -30,12 +30,12 @@ pub(crate) struct Notifier {
     manager: SocketAddr,
     /// `None` without a watchdog.
     ping_interval: Option<Duration>,
-    sent: Sent,
+    sent: SentNotifications,
     has_warned: bool,
 }
 
 /// The state of the process, as the manager should know it.
-pub(crate) struct Health {
+pub(crate) struct ProcessHealth {
     /// The line in `systemctl status`.
     pub status: String,
     pub is_ready: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Health {
 
 /// What the manager has been told.
 #[derive(Clone, Default)]
-struct Sent {
+struct SentNotifications {
     ready: bool,
     stopping: bool,
     status: String,
@@ -68,7 +68,13 @@ impl Notifier {
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
         let ping_interval = sd_notify::watchdog_enabled().map(|it| it / PINGS_PER_TIMEOUT);
-        Ok(Notifier { socket, manager, ping_interval, sent: Sent::default(), has_warned: false })
+        Ok(Notifier {
+            socket,
+            manager,
+            ping_interval,
+            sent: SentNotifications::default(),
+            has_warned: false,
+        })
     }
 
     /// Reports a daemon. It is ready once every shard has reported, whether or not any server is
@@ -77,12 +83,15 @@ impl Notifier {
         let stuck = view.shards.iter().find(|it| !it.is_live(now.mono)).map(|it| it.number);
         let status = status_line(view, stuck);
         let is_ready = view.shards.iter().all(|shard| shard.latest.is_some());
-        self.report(Health { status, is_ready, is_live: stuck.is_none(), is_stopping }, now.mono);
+        self.report(
+            ProcessHealth { status, is_ready, is_live: stuck.is_none(), is_stopping },
+            now.mono,
+        );
     }
 
     /// Sends what has changed, and a ping if one is due.
-    pub fn report(&mut self, health: Health, now: Millis) {
-        let Health { status, is_ready, is_live, is_stopping } = health;
+    pub fn report(&mut self, health: ProcessHealth, now: Millis) {
+        let ProcessHealth { status, is_ready, is_live, is_stopping } = health;
         let mut next = self.sent.clone();
         let mut states = Vec::new();
         if !next.ready && !is_stopping && is_ready {

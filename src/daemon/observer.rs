@@ -9,7 +9,7 @@ use super::announce::Announcer;
 use super::last_seen::Recorder;
 use super::notify::Notifier;
 use super::outcome_log::OutcomeLog;
-use crate::admin::Board;
+use crate::admin::StatusCache;
 use crate::admin::requests::RequestCounts;
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, ConfigError, RefusedSource};
@@ -26,7 +26,7 @@ const LOG_TARGET: &str = "tidegate::cli::observer";
 pub(crate) struct Observer {
     /// The value of `--config`.
     file: PathBuf,
-    board: Board,
+    cache: StatusCache,
     announcer: Announcer,
     outcomes: OutcomeLog,
     notifier: Option<Notifier>,
@@ -37,12 +37,17 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    pub fn new(config: &Config, file: &Path, board: Board, draining: Rc<Cell<bool>>) -> Observer {
-        let started_at = board.overview().info.started_at;
+    pub fn new(
+        config: &Config,
+        file: &Path,
+        cache: StatusCache,
+        draining: Rc<Cell<bool>>,
+    ) -> Observer {
+        let started_at = cache.overview().info.started_at;
         warn(&config.warnings);
         Observer {
             file: file.to_owned(),
-            board,
+            cache,
             announcer: Announcer::with_advisor(started_at, Advisor::new(config)),
             outcomes: OutcomeLog::default(),
             notifier: Notifier::from_environment(),
@@ -54,37 +59,37 @@ impl Observer {
 
     pub fn publish(&mut self, mut shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
         findings.extend_from_slice(&self.refused);
-        let info = self.board.overview().info.clone();
+        let info = self.cache.overview().info.clone();
         for feed in shards.iter_mut().flat_map(|shard| &mut shard.routed) {
             if let Some(requests) = info.requests.get(&feed.source) {
                 feed.outcomes.merge(requests.refusals());
             }
         }
-        self.outcomes.log(&shards, self.board.now().mono, self.draining.get());
+        self.outcomes.log(&shards, self.cache.now().mono, self.draining.get());
         // The units of a group come and go without a reload.
-        if self.board.overview().group.is_some() {
+        if self.cache.overview().group.is_some() {
             self.announcer.forget_absent(&shards);
         }
         self.announcer.log_changes(&shards, &findings);
-        self.board.update(shards, findings);
-        self.recorder.update(&self.board.overview(), self.board.now(), self.draining.get());
+        self.cache.update(shards, findings);
+        self.recorder.update(&self.cache.overview(), self.cache.now(), self.draining.get());
         if let Some(notifier) = &mut self.notifier {
-            notifier.update(&self.board.overview(), self.board.now(), self.draining.get());
+            notifier.update(&self.cache.overview(), self.cache.now(), self.draining.get());
         }
     }
 }
 
 impl ReloadObserver for Observer {
     fn handle_begin(&mut self) -> Load {
-        self.board.overview().info.reloads.begin();
+        self.cache.overview().info.reloads.begin();
         let file = self.file.clone();
         Box::new(move || load(&file))
     }
 
     fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts {
-        let (info, now) = (self.board.overview().info.reloaded(config), wall().0);
+        let (info, now) = (self.cache.overview().info.reloaded(config), wall().0);
         let requests = info.requests.clone();
-        self.board.reconfigure(info);
+        self.cache.reconfigure(info);
         self.announcer.reconfigure(now, Advisor::new(config), shards);
         self.refused = refusal_findings(config, now);
         warn(&config.warnings);
@@ -113,7 +118,7 @@ impl ReloadObserver for Observer {
             }
         }
         let report = ReloadReport { finished_at: wall().to_string(), ..report };
-        self.board.overview().info.reloads.finish(report);
+        self.cache.overview().info.reloads.finish(report);
     }
 }
 

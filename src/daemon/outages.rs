@@ -27,7 +27,7 @@ const SHARED: [&str; 10] = [
 
 /// A part of a source that has a condition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Part {
+pub(super) enum AffectedPart {
     Feed(FeedId),
     /// The finding about this topic, or about the whole source.
     Finding(SourceKey, String),
@@ -35,7 +35,7 @@ pub(super) enum Part {
 
 /// Where a condition was seen. The topic is empty if it concerns no single one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct OutagePlace<'a> {
     pub source: &'a SourceKey,
     pub topic: &'a str,
     pub partition: Option<u32>,
@@ -50,7 +50,7 @@ struct Outage {
     /// The reasons that were logged, the first one first.
     reasons: Vec<&'static str>,
     began: Instant,
-    affected: BTreeSet<Part>,
+    affected: BTreeSet<AffectedPart>,
     /// How many of them have not recovered.
     remaining: usize,
     /// One of them has stopped instead.
@@ -60,14 +60,21 @@ struct Outage {
 #[derive(Debug, Default)]
 pub(super) struct Outages {
     open: BTreeMap<u64, Outage>,
-    of_part: BTreeMap<Part, u64>,
+    of_part: BTreeMap<AffectedPart, u64>,
     last_number: u64,
 }
 
 impl Outages {
     /// A part is degraded, for the first time or for a new reason.
-    pub fn handle_degraded(&mut self, now: Instant, part: Part, at: Place<'_>, seen: &Condition) {
-        let (Place { source, topic, partition, advice }, source_key) = (at, at.source.clone());
+    pub fn handle_degraded(
+        &mut self,
+        now: Instant,
+        part: AffectedPart,
+        at: OutagePlace<'_>,
+        seen: &Condition,
+    ) {
+        let (OutagePlace { source, topic, partition, advice }, source_key) =
+            (at, at.source.clone());
         let (source, status) = (&**source, seen.status.as_str());
         let (reason, (detail, _)) = (&seen.reason, split_detail(seen));
         let is_same = |outage: &Outage| {
@@ -104,7 +111,7 @@ impl Outages {
     }
 
     /// A part runs or has stopped. Returns whether it was in an outage.
-    pub fn handle_end(&mut self, part: &Part, status: Status) -> bool {
+    pub fn handle_end(&mut self, part: &AffectedPart, status: Status) -> bool {
         let outage = self.of_part.remove(part).and_then(|number| self.open.get_mut(&number));
         let Some(outage) = outage else { return false };
         outage.remaining -= 1;
@@ -127,7 +134,8 @@ impl Outage {
     fn log_recovery(&self, took: Duration) {
         let (source, reason) = (&*self.source, self.reasons[0]);
         let topic = (!SHARED.contains(&reason)).then_some(&*self.topic).filter(|it| !it.is_empty());
-        let feeds = self.affected.iter().filter(|part| matches!(part, Part::Feed(_))).count();
+        let feeds =
+            self.affected.iter().filter(|part| matches!(part, AffectedPart::Feed(_))).count();
         let after = format!("{:.1} s", took.as_secs_f64());
         let has = |cause: reason::Reason| self.reasons.contains(&cause.code);
         let what = match (has(reason::UPSTREAM_UNREACHABLE), has(reason::DESTINATION_UNREACHABLE)) {

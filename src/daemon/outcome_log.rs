@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::batch::SourceKey;
 use crate::shard::snapshot::ShardStatus;
-use crate::status::outcomes::{Entry, Outcome};
+use crate::status::outcomes::{MessageOutcome, OutcomeCount};
 use crate::time::Millis;
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.
@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The count and the time of the last line, for each entry of each source.
 #[derive(Default)]
-pub(super) struct OutcomeLog(BTreeMap<(SourceKey, Outcome, &'static str), (u64, Millis)>);
+pub(super) struct OutcomeLog(BTreeMap<(SourceKey, MessageOutcome, &'static str), (u64, Millis)>);
 
 impl OutcomeLog {
     /// `is_last`: the daemon is stopping, so no line can wait.
@@ -40,10 +40,10 @@ impl OutcomeLog {
     }
 }
 
-fn write(source: &str, entry: &Entry, new: u64) {
+fn write(source: &str, entry: &OutcomeCount, new: u64) {
     let (outcome, reason, total) = (entry.outcome.as_str(), entry.reason, entry.count);
     let last_cause = entry.last_cause.as_str();
-    if entry.outcome == Outcome::Unmatched {
+    if entry.outcome == MessageOutcome::Unmatched {
         tracing::info!(
             target: LOG_TARGET,
             source, new, total, last_cause, "messages {outcome} ({reason})"

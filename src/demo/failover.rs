@@ -23,12 +23,12 @@ use serde_json::{Value, json};
 use self::clients::{Clients, PARTITIONS, ids};
 use super::summary::grouped;
 use super::testbed::{SETTLE, STREAM, TOPIC};
-use crate::bench::client::Endpoint;
+use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
 use crate::bench::process::{Process, daemon_command};
 use crate::bench::progress;
 use crate::bench::scratch::{Scratch, free_port};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::cli::{Exit, report};
 use crate::loopback::{Control, Crash, Server, ServerOptions};
 
@@ -55,7 +55,7 @@ pub(crate) struct FailoverArgs {
 
 /// Runs the demonstration.
 pub(crate) fn run(args: &FailoverArgs) -> Exit {
-    match Scenario::start(args.json).and_then(Scenario::perform) {
+    match FailoverScenario::start(args.json).and_then(FailoverScenario::perform) {
         Ok(outcome) => {
             report::out(&if args.json { outcome.json().to_string() } else { outcome.text() });
             if outcome.is_good() { Exit::Ok } else { Exit::Findings }
@@ -64,21 +64,21 @@ pub(crate) fn run(args: &FailoverArgs) -> Exit {
     }
 }
 
-struct Scenario {
+struct FailoverScenario {
     is_json: bool,
-    waiter: Waiter,
+    waiter: ConditionWaiter,
     daemon: Process,
     config: PathBuf,
     east: Control,
     west: Control,
     clients: Clients,
-    outcome: Outcome,
+    outcome: FailoverOutcome,
     _kept: (Scratch, [Server; 2]),
 }
 
-impl Scenario {
-    fn start(is_json: bool) -> Result<Scenario, BenchError> {
-        let waiter = Waiter::for_demo(TIME_LIMIT)?;
+impl FailoverScenario {
+    fn start(is_json: bool) -> Result<FailoverScenario, BenchError> {
+        let waiter = ConditionWaiter::for_demo(TIME_LIMIT)?;
         let failed = BenchError::machine("cannot set up the demonstration");
         let broker = || Server::start(ServerOptions::default()).map_err(&failed);
         let (servers, dir) = ([broker()?, broker()?], Scratch::create("demo").map_err(&failed)?);
@@ -87,7 +87,7 @@ impl Scenario {
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
         let (admin, token) = (free_port().map_err(&failed)?, fastrand::u128(..));
         let [from, to] = [("east", &east), ("west", &west)]
-            .map(|(name, broker)| Endpoint::local(broker.address()).config_table(name));
+            .map(|(name, broker)| ServerLogin::local(broker.address()).config_table(name));
         let text = format!(
             "[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\nshards = 1\n\n\
              [admin]\nlisten = \"{admin}\"\ntoken = \"{token:032x}\"\n\n\
@@ -98,11 +98,22 @@ impl Scenario {
         );
         let config = dir.write_private("tidegate.toml", &text).map_err(&failed)?;
         let daemon = daemon_command(&config).and_then(Process::spawn).map_err(&failed)?;
-        let (clients, outcome, _kept) = (Clients::default(), Outcome::default(), (dir, servers));
-        Ok(Scenario { is_json, waiter, daemon, config, east, west, clients, outcome, _kept })
+        let (clients, outcome, _kept) =
+            (Clients::default(), FailoverOutcome::default(), (dir, servers));
+        Ok(FailoverScenario {
+            is_json,
+            waiter,
+            daemon,
+            config,
+            east,
+            west,
+            clients,
+            outcome,
+            _kept,
+        })
     }
 
-    fn perform(mut self) -> Result<Outcome, BenchError> {
+    fn perform(mut self) -> Result<FailoverOutcome, BenchError> {
         let destroyed = self.fail_over()?;
         let reported = self.fail_back()?;
         self.move_back()?;
@@ -116,7 +127,7 @@ impl Scenario {
                 _ => &mut outcome.unaccounted,
             } += 1;
         }
-        Ok(Outcome { repeated: self.clients.repeats, ..outcome })
+        Ok(FailoverOutcome { repeated: self.clients.repeats, ..outcome })
     }
 
     /// Returns the ids that neither cluster has after the crash.
@@ -218,7 +229,7 @@ impl Scenario {
 
 /// What has become of the messages, and of the reports.
 #[derive(Debug, Default)]
-struct Outcome {
+struct FailoverOutcome {
     consumed: u64,
     repeated: u64,
     only_old_primary: u64,
@@ -227,7 +238,7 @@ struct Outcome {
     false_claims: Vec<&'static str>,
 }
 
-impl Outcome {
+impl FailoverOutcome {
     fn is_good(&self) -> bool {
         self.unaccounted == 0 && self.false_claims.is_empty()
     }

@@ -21,13 +21,13 @@ use super::compare::Report;
 use super::summary::grouped;
 use super::testbed::{SETTLE, STREAM, TOPIC, compare_copy};
 use super::throttle::ThrottledLink;
-use crate::bench::client::Endpoint;
+use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
 use crate::bench::events::EventGenerator;
 use crate::bench::process::{Process, daemon_command};
 use crate::bench::progress;
 use crate::bench::scratch::{Scratch, free_port};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::cli::{Exit, report};
 use crate::loopback::{Control, Message, Server, ServerOptions};
 use crate::shard::driver::clock;
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &LinkArgs) -> Exit {
 
 fn perform(args: &LinkArgs) -> Result<LinkOutcome, BenchError> {
     let link_time = u64::from(args.events) * BITS_PER_EVENT / u64::from(args.mbit);
-    let waiter = Waiter::for_demo(TIME_LIMIT + Duration::from_micros(link_time))?;
+    let waiter = ConditionWaiter::for_demo(TIME_LIMIT + Duration::from_micros(link_time))?;
     let upstream = start_broker()?;
     let payload_bytes = write_events(&upstream.control(), args.events, &waiter)?;
     let (events, mbit) = (grouped(args.events.into()), args.mbit);
@@ -102,7 +102,7 @@ fn start_broker() -> Result<Server, BenchError> {
 }
 
 /// Creates the topic and fills it. Returns the bytes of all payloads.
-fn write_events(broker: &Control, count: u32, waiter: &Waiter) -> Result<u64, BenchError> {
+fn write_events(broker: &Control, count: u32, waiter: &ConditionWaiter) -> Result<u64, BenchError> {
     broker.create_topic(STREAM, TOPIC, PARTITIONS);
     let mut events = EventGenerator::new(1);
     let mut payload_bytes = 0;
@@ -125,7 +125,7 @@ fn write_events(broker: &Control, count: u32, waiter: &Waiter) -> Result<u64, Be
 /// What both runs have in common.
 struct LinkScenario<'a> {
     args: &'a LinkArgs,
-    waiter: Waiter,
+    waiter: ConditionWaiter,
     upstream: Server,
 }
 
@@ -155,9 +155,9 @@ impl LinkScenario<'_> {
         let link = ThrottledLink::start(gateway.unwrap_or(destination.address()), self.args.mbit)
             .map_err(BenchError::machine("cannot start the link"))?;
         let far_cluster = match gateway {
-            None => Endpoint::local(link.address()).config_table("far"),
+            None => ServerLogin::local(link.address()).config_table("far"),
             Some(_) => {
-                let table = Endpoint::local(destination.address()).config_table("far");
+                let table = ServerLogin::local(destination.address()).config_table("far");
                 format!("{table}gateway = \"{}\"\n", link.address())
             }
         };
@@ -182,7 +182,7 @@ impl LinkScenario<'_> {
 
     fn config(&self, dir: &Scratch, far_cluster: &str) -> String {
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
-        let near_cluster = Endpoint::local(self.upstream.address()).config_table("near");
+        let near_cluster = ServerLogin::local(self.upstream.address()).config_table("near");
         format!(
             "[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n\n\
              {near_cluster}\n{far_cluster}settle = \"{SETTLE}\"\n\n\

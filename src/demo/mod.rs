@@ -27,11 +27,11 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 
-use self::summary::{Summary, grouped};
-use self::testbed::{STREAM, TOPIC, Testbed};
+use self::summary::{DemoSummary, grouped};
+use self::testbed::{DemoTestbed, STREAM, TOPIC};
 use crate::bench::error::BenchError;
 use crate::bench::process::Process;
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::bench::{joined, progress};
 use crate::cli::Exit;
 use crate::cli::report;
@@ -83,7 +83,7 @@ pub(crate) struct DemoOptions {
     #[command(flatten)]
     args: DemoArgs,
     #[command(flatten)]
-    versions: Versions,
+    versions: ServerVersions,
     #[command(subcommand)]
     demo: Option<DemoCommand>,
 }
@@ -100,7 +100,7 @@ impl DemoOptions {
 }
 
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct Versions {
+pub(crate) struct ServerVersions {
     /// The Iggy release whose protocol the upstream broker speaks
     #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
     from: ServerVersion,
@@ -122,10 +122,10 @@ enum DemoCommand {
 
 /// Runs the demonstration; [`Exit::Ok`] only if nothing was lost, duplicated or reordered.
 pub fn run(args: &DemoArgs) -> Exit {
-    run_between(args, Versions::default())
+    run_between(args, ServerVersions::default())
 }
 
-fn run_between(args: &DemoArgs, versions: Versions) -> Exit {
+fn run_between(args: &DemoArgs, versions: ServerVersions) -> Exit {
     match perform(args, versions) {
         Ok(true) => Exit::Ok,
         Ok(false) => Exit::Findings,
@@ -133,12 +133,12 @@ fn run_between(args: &DemoArgs, versions: Versions) -> Exit {
     }
 }
 
-fn perform(args: &DemoArgs, versions: Versions) -> Result<bool, BenchError> {
+fn perform(args: &DemoArgs, versions: ServerVersions) -> Result<bool, BenchError> {
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
-    let waiter = Waiter::for_demo(limit)?;
-    let testbed = Testbed::build(args.messages, args.partitions, versions)?;
+    let waiter = ConditionWaiter::for_demo(limit)?;
+    let testbed = DemoTestbed::build(args.messages, args.partitions, versions)?;
     let (messages, partitions) = (args.messages, args.partitions);
-    let Versions { from, to } = versions;
+    let ServerVersions { from, to } = versions;
     let line = format!(
         "two brokers in this process, Iggy {from} to {to}, topic {STREAM}/{TOPIC} with \
          {partitions} partitions"
@@ -156,7 +156,7 @@ fn perform(args: &DemoArgs, versions: Versions) -> Result<bool, BenchError> {
     let begun = Instant::now();
     let mirror = testbed.start_mirror()?;
     let mut scenario =
-        Scenario { args, testbed: &testbed, waiter, mirror, cpu: Duration::ZERO, unacked: 0 };
+        MirrorScenario { args, testbed: &testbed, waiter, mirror, cpu: Duration::ZERO, unacked: 0 };
     thread::scope(|scope| scenario.copy_all(scope))?;
     let elapsed = begun.elapsed();
     // With few messages the copy may be complete before the last mirror has installed its signal
@@ -167,7 +167,7 @@ fn perform(args: &DemoArgs, versions: Versions) -> Result<bool, BenchError> {
         scenario.stop()?;
     }
     let (report, bytes) = testbed.compare()?;
-    let summary = Summary {
+    let summary = DemoSummary {
         report,
         bytes,
         kills: KILL_AT.len() as u64,
@@ -183,17 +183,17 @@ fn perform(args: &DemoArgs, versions: Versions) -> Result<bool, BenchError> {
 }
 
 /// The steps of the demo, and their totals.
-struct Scenario<'a> {
+struct MirrorScenario<'a> {
     args: &'a DemoArgs,
-    testbed: &'a Testbed,
-    waiter: Waiter,
+    testbed: &'a DemoTestbed,
+    waiter: ConditionWaiter,
     mirror: Process,
     /// CPU time of the mirrors that were killed.
     cpu: Duration,
     unacked: u64,
 }
 
-impl<'a> Scenario<'a> {
+impl<'a> MirrorScenario<'a> {
     /// Starts the live writer, kills the mirror as planned, and waits until every message is
     /// written and copied.
     fn copy_all<'s>(&mut self, scope: &'s thread::Scope<'s, '_>) -> Result<(), BenchError>

@@ -20,8 +20,8 @@ use super::summary::grouped;
 use crate::bench::error::BenchError;
 use crate::bench::process::Process;
 use crate::bench::progress;
-use crate::bench::wait::Waiter;
-use crate::bench::webhooks::{ROUTES, Sender, WHO, WebhookTestbed, webhook};
+use crate::bench::wait::ConditionWaiter;
+use crate::bench::webhooks::{ROUTES, WHO, WebhookSender, WebhookTestbed, webhook};
 use crate::cli::{Exit, report};
 use crate::loopback::{Fault, Scope, ServerOptions, Times};
 
@@ -61,8 +61,8 @@ pub(crate) fn run(args: &RoutingArgs) -> Exit {
     }
 }
 
-fn perform(args: &RoutingArgs) -> Result<Outcome, BenchError> {
-    let waiter = Waiter::for_demo(TIME_LIMIT)?;
+fn perform(args: &RoutingArgs) -> Result<RoutingOutcome, BenchError> {
+    let waiter = ConditionWaiter::for_demo(TIME_LIMIT)?;
     let testbed = WebhookTestbed::build(ServerOptions::default(), "id_header = \"X-Delivery\"")?;
     let (broker, total) = (testbed.broker(), args.webhooks as usize);
     let mut daemon = testbed.start_daemon(&waiter)?;
@@ -94,7 +94,7 @@ fn perform(args: &RoutingArgs) -> Result<Outcome, BenchError> {
         let messages = broker.dump(&stream, &topic, partition, 0, u32::MAX)?;
         stored.extend(messages.into_iter().map(|it| (format!("{stream}/{topic}"), it.payload)));
     }
-    Ok(Outcome::compare(&senders.answered, &stored, senders.retries))
+    Ok(RoutingOutcome::compare(&senders.answered, &stored, senders.retries))
 }
 
 /// The index in [`ROUTES`] and the body of a webhook.
@@ -108,8 +108,8 @@ struct Senders<'t> {
     testbed: &'t WebhookTestbed,
     /// The numbers of the webhooks to post, the next one last.
     unsent: Vec<usize>,
-    idle: Vec<Sender>,
-    in_flight: Vec<(usize, io::Result<Sender>)>,
+    idle: Vec<WebhookSender>,
+    in_flight: Vec<(usize, io::Result<WebhookSender>)>,
     /// The numbers of the webhooks that were answered 200.
     answered: Vec<usize>,
     retries: u64,
@@ -125,7 +125,7 @@ impl<'t> Senders<'t> {
         &mut self,
         answered: usize,
         daemon: &mut Process,
-        waiter: &Waiter,
+        waiter: &ConditionWaiter,
     ) -> Result<(), BenchError> {
         let what = format!("{} replies of 200", grouped(answered as u64));
         // The waiter pauses and checks the daemon after each failed wave.
@@ -144,7 +144,8 @@ impl<'t> Senders<'t> {
         for number in self.unsent.drain(self.unsent.len().saturating_sub(CONNECTIONS)..).rev() {
             let headers = format!("Content-Type: application/json\r\nX-Delivery: {number}\r\n");
             let request = self.testbed.request(&headers, &event(number).1);
-            let sender = self.idle.pop().map_or_else(|| Sender::connect(self.testbed.listen), Ok);
+            let sender =
+                self.idle.pop().map_or_else(|| WebhookSender::connect(self.testbed.listen), Ok);
             let sender = sender.and_then(|mut sender| sender.send(&request).map(|()| sender));
             self.in_flight.push((number, sender));
         }
@@ -165,29 +166,33 @@ impl<'t> Senders<'t> {
 
 /// The counts of one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Counts {
+struct TopicCounts {
     answered: u64,
     arrived: u64,
     repeated: u64,
 }
 
-struct Outcome {
+struct RoutingOutcome {
     /// By index in [`ROUTES`].
-    topics: BTreeMap<usize, Counts>,
+    topics: BTreeMap<usize, TopicCounts>,
     /// Messages that no sender posted, or that are in another topic than theirs.
     misrouted: u64,
     retries: u64,
 }
 
-impl Outcome {
+impl RoutingOutcome {
     /// `stored` holds the `stream/topic` and the payload of every message in the broker.
-    fn compare(answered: &[usize], stored: &[(String, bytes::Bytes)], retries: u64) -> Outcome {
+    fn compare(
+        answered: &[usize],
+        stored: &[(String, bytes::Bytes)],
+        retries: u64,
+    ) -> RoutingOutcome {
         let mut copies: HashMap<(&str, &[u8]), u64> = HashMap::new();
         for (topic, payload) in stored {
             *copies.entry((topic, payload)).or_default() += 1;
         }
         let mut outcome =
-            Outcome { topics: BTreeMap::new(), misrouted: stored.len() as u64, retries };
+            RoutingOutcome { topics: BTreeMap::new(), misrouted: stored.len() as u64, retries };
         for (route, body) in answered.iter().copied().map(event) {
             let topic = format!("{}/{}", ROUTES[route].1, ROUTES[route].2);
             let found = copies.get(&(&topic, body.as_bytes())).copied().unwrap_or(0);
@@ -200,7 +205,7 @@ impl Outcome {
         outcome
     }
 
-    fn total(&self, of: fn(&Counts) -> u64) -> u64 {
+    fn total(&self, of: fn(&TopicCounts) -> u64) -> u64 {
         self.topics.values().map(of).sum()
     }
 
@@ -213,13 +218,14 @@ impl Outcome {
     }
 
     fn json(&self) -> Value {
-        let topics = self.topics.iter().map(|(route, Counts { answered, arrived, repeated })| {
-            let (event, stream, topic) = ROUTES[*route];
-            json!({
-                "event": event, "stream": stream, "topic": topic,
-                "answered": answered, "arrived": arrived, "repeated": repeated,
-            })
-        });
+        let topics =
+            self.topics.iter().map(|(route, TopicCounts { answered, arrived, repeated })| {
+                let (event, stream, topic) = ROUTES[*route];
+                json!({
+                    "event": event, "stream": stream, "topic": topic,
+                    "answered": answered, "arrived": arrived, "repeated": repeated,
+                })
+            });
         json!({
             "ok": self.is_good(),
             "answered": self.total(|counts| counts.answered),
@@ -255,12 +261,13 @@ mod tests {
     fn a_lost_or_misrouted_webhook_fails_the_demo_and_a_repeat_does_not() {
         let at = |topic: &str, number| (topic.to_owned(), event(number).1.into());
         let (order, user) = (at("commerce/orders", 0), at("webhooks/users", 1));
-        let repeated = Outcome::compare(&[0, 1], &[order.clone(), order.clone(), user.clone()], 1);
+        let repeated =
+            RoutingOutcome::compare(&[0, 1], &[order.clone(), order.clone(), user.clone()], 1);
         assert!(repeated.is_good());
-        assert_eq!(repeated.topics[&1], Counts { answered: 1, arrived: 1, repeated: 1 });
-        let lost = Outcome::compare(&[0, 1], &[order.clone(), order.clone()], 0);
+        assert_eq!(repeated.topics[&1], TopicCounts { answered: 1, arrived: 1, repeated: 1 });
+        let lost = RoutingOutcome::compare(&[0, 1], &[order.clone(), order.clone()], 0);
         assert_eq!((lost.lost(), lost.misrouted, lost.is_good()), (1, 0, false));
-        let astray = Outcome::compare(&[0, 1], &[order, user, at("commerce/orders", 1)], 0);
+        let astray = RoutingOutcome::compare(&[0, 1], &[order, user, at("commerce/orders", 1)], 0);
         assert_eq!((astray.lost(), astray.misrouted, astray.is_good()), (0, 1, false));
     }
 }

@@ -8,7 +8,7 @@ use super::compare::Report;
 
 /// The result of a whole run.
 #[derive(Clone, Debug)]
-pub struct Summary {
+pub struct DemoSummary {
     /// Both sides compared.
     pub report: Report,
     /// Payload and user header bytes upstream.
@@ -23,7 +23,7 @@ pub struct Summary {
     pub cpu: Duration,
 }
 
-impl Summary {
+impl DemoSummary {
     /// Nothing lost, duplicated, reordered or otherwise different.
     pub fn is_good(&self) -> bool {
         self.report.is_exact()
@@ -115,8 +115,8 @@ fn rounded(number: f64, parts: f64) -> f64 {
 mod tests {
     use super::*;
 
-    fn summary(report: Report) -> Summary {
-        Summary {
+    fn summary(report: Report) -> DemoSummary {
+        DemoSummary {
             report,
             bytes: 300_000_000,
             kills: 2,

@@ -8,14 +8,14 @@ use std::ops::Range;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
-use super::Versions;
+use super::ServerVersions;
 use super::compare::{Report, Seen, compare};
 use super::workload::Workload;
-use crate::bench::client::Endpoint;
+use crate::bench::client::ServerLogin;
 use crate::bench::error::BenchError;
 use crate::bench::process::{Process, daemon_command};
 use crate::bench::scratch::{Scratch, free_port};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::loopback::{Control, ControlError, Server, ServerOptions};
 use crate::shard::driver::clock;
 
@@ -40,7 +40,7 @@ const LIVE_TIME: Duration = Duration::from_secs(5);
 const LIVE_CAP: [u64; 3] = [5, 9, 10];
 
 /// Brokers, files and messages.
-pub struct Testbed {
+pub struct DemoTestbed {
     upstream: Server,
     downstream: Server,
     dir: Scratch,
@@ -49,13 +49,13 @@ pub struct Testbed {
     totals: Vec<u64>,
 }
 
-impl Testbed {
+impl DemoTestbed {
     /// Starts the brokers and creates the upstream topic; the mirror creates the other one.
     pub fn build(
         messages: u64,
         partitions: u32,
-        versions: Versions,
-    ) -> Result<Testbed, BenchError> {
+        versions: ServerVersions,
+    ) -> Result<DemoTestbed, BenchError> {
         let broker = |version| {
             Server::start(ServerOptions::default())
                 .map(|broker| broker.with_version(version))
@@ -69,7 +69,7 @@ impl Testbed {
         let (width, count) = (u64::from(partitions), messages);
         let totals = (0..width).map(|p| count / width + u64::from(p < count % width)).collect();
         let workload = Workload::new(fastrand::u64(..));
-        let testbed = Testbed { upstream, downstream, dir, admin, workload, totals };
+        let testbed = DemoTestbed { upstream, downstream, dir, admin, workload, totals };
         testbed
             .dir
             .write_private(CONFIG, &testbed.config())
@@ -88,7 +88,7 @@ impl Testbed {
     }
 
     /// Writes the backlog before the mirror starts; returns its number of messages.
-    pub fn write_backlog(&self, waiter: &Waiter) -> Result<u64, BenchError> {
+    pub fn write_backlog(&self, waiter: &ConditionWaiter) -> Result<u64, BenchError> {
         for (partition, total) in (0..).zip(&self.totals) {
             let mut at = 0;
             while at < backlog_of(*total) {
@@ -167,8 +167,8 @@ impl Testbed {
 
     fn config(&self) -> String {
         let state_dir = toml::Value::from(self.dir.state_dir().display().to_string());
-        let from = Endpoint::local(self.upstream.address()).config_table("upstream");
-        let to = Endpoint::local(self.downstream.address()).config_table("downstream");
+        let from = ServerLogin::local(self.upstream.address()).config_table("upstream");
+        let to = ServerLogin::local(self.downstream.address()).config_table("downstream");
         let admin = self.admin;
         format!(
             "[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n\n\
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn the_configuration_is_one_the_mirror_accepts() {
-        let testbed = Testbed::build(10, 3, Versions::default()).expect("a testbed");
+        let testbed = DemoTestbed::build(10, 3, ServerVersions::default()).expect("a testbed");
         let text = testbed.config();
         let plan = config::parse(&text, "tidegate.toml", &SystemSecrets).expect("a valid plan");
         assert_eq!(plan.sources.len(), 1);
@@ -251,8 +251,8 @@ mod tests {
 
     #[test]
     fn backlog_and_live_writer_write_every_message_once() {
-        let testbed = Testbed::build(1_003, 4, Versions::default()).expect("a testbed");
-        let waiter = Waiter::for_demo(Duration::from_secs(60)).expect("a waiter");
+        let testbed = DemoTestbed::build(1_003, 4, ServerVersions::default()).expect("a testbed");
+        let waiter = ConditionWaiter::for_demo(Duration::from_secs(60)).expect("a waiter");
         let backlog = testbed.write_backlog(&waiter).expect("a backlog");
         assert_eq!(backlog, [251, 251, 251, 250].map(backlog_of).iter().sum::<u64>());
         let (kills, killed) = std::sync::mpsc::channel();

@@ -23,11 +23,11 @@ pub(super) struct ThrottledLink {
     address: SocketAddr,
     listener: Arc<TcpListener>,
     acceptor: Option<JoinHandle<()>>,
-    lanes: [Arc<Lane>; 2],
+    lanes: [Arc<ThrottledLane>; 2],
 }
 
 /// One direction of the link, which all connections share.
-struct Lane {
+struct ThrottledLane {
     bytes_per_second: f64,
     /// The time at which all bytes so far will have passed.
     busy_until: Mutex<Instant>,
@@ -40,7 +40,7 @@ impl ThrottledLink {
         let listener = Arc::new(TcpListener::bind("127.0.0.1:0")?);
         SockRef::from(&*listener).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         let address = listener.local_addr()?;
-        let lanes = [(); 2].map(|()| Arc::new(Lane::new(megabits_per_second)));
+        let lanes = [(); 2].map(|()| Arc::new(ThrottledLane::new(megabits_per_second)));
         let accept = {
             let (listener, lanes) = (listener.clone(), lanes.clone());
             move || {
@@ -77,7 +77,7 @@ impl Drop for ThrottledLink {
 }
 
 /// Starts one thread for each direction of a connection.
-fn relay(near: TcpStream, far_end: SocketAddr, lanes: &[Arc<Lane>; 2]) -> io::Result<()> {
+fn relay(near: TcpStream, far_end: SocketAddr, lanes: &[Arc<ThrottledLane>; 2]) -> io::Result<()> {
     let sockets = Arc::new([near, TcpStream::connect(far_end)?]);
     for (from, lane) in lanes.iter().cloned().enumerate() {
         sockets[from].set_nodelay(true)?;
@@ -91,9 +91,9 @@ fn relay(near: TcpStream, far_end: SocketAddr, lanes: &[Arc<Lane>; 2]) -> io::Re
     Ok(())
 }
 
-impl Lane {
-    fn new(megabits_per_second: u32) -> Lane {
-        Lane {
+impl ThrottledLane {
+    fn new(megabits_per_second: u32) -> ThrottledLane {
+        ThrottledLane {
             bytes_per_second: f64::from(megabits_per_second) * 1e6 / 8.0,
             busy_until: Mutex::new(Instant::now()),
             carried: AtomicU64::new(0),

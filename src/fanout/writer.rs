@@ -24,7 +24,7 @@ use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
 use crate::iggy_wire::build::encode_header;
-use crate::status::outcomes::{Outcome, Outcomes};
+use crate::status::outcomes::{MessageOutcome, Outcomes};
 
 /// One message of a source. Routing reads its [`Columns`].
 pub(crate) trait Message: Columns {
@@ -283,7 +283,7 @@ impl<'a> BatchWriter<'a> {
             }
             (_, None) => {
                 self.log_first(route, &message, UNREADABLE, true);
-                self.record((Outcome::Dropped, UNREADABLE), route, &message);
+                self.record((MessageOutcome::Dropped, UNREADABLE), route, &message);
                 return Ok(());
             }
         };
@@ -372,7 +372,11 @@ impl<'a> BatchWriter<'a> {
             result = then(self, prepared.route, &mut prepared);
             if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
                 let cause = || format!("{}: {}", Message::describe(&&mut prepared), why.cause);
-                self.producer.outcomes.record((Outcome::Unreadable, why.transform), 1, cause);
+                self.producer.outcomes.record(
+                    (MessageOutcome::Unreadable, why.transform),
+                    1,
+                    cause,
+                );
             }
             if let Some(text) = self.producer.scratch.count_unreadable(&prepared.decisions) {
                 self.producer.tell(text);
@@ -408,11 +412,11 @@ impl<'a> BatchWriter<'a> {
         let Producer { router, outcomes, .. } = &mut *self.producer;
         let what = match routed {
             Routed::Dropped(why) => {
-                (Outcome::Dropped, why.map_or("no_destination", Reason::as_str))
+                (MessageOutcome::Dropped, why.map_or("no_destination", Reason::as_str))
             }
-            Routed::Unmatched(_) => (Outcome::Unmatched, "no_destination"),
+            Routed::Unmatched(_) => (MessageOutcome::Unmatched, "no_destination"),
             Routed::Destination(..) if router.counters.unmatched_default != defaults => {
-                (Outcome::Unmatched, "default_destination")
+                (MessageOutcome::Unmatched, "default_destination")
             }
             _ => return routed,
         };
@@ -481,7 +485,7 @@ impl<'a> BatchWriter<'a> {
 
     fn record(
         &mut self,
-        what: (Outcome, &'static str),
+        what: (MessageOutcome, &'static str),
         route: &BoundRoute,
         message: &impl Message,
     ) {
@@ -497,7 +501,7 @@ impl<'a> BatchWriter<'a> {
         reason: &'static str,
     ) -> Vec<u8> {
         self.log_first(route, message, reason, false);
-        self.record((Outcome::DeadLettered, reason), route, message);
+        self.record((MessageOutcome::DeadLettered, reason), route, message);
         let (stream, topic) = self.producer.router.meant(route, message);
         let mut headers = Vec::new();
         reason_headers(&mut headers, reason, stream, topic);
@@ -557,7 +561,7 @@ impl<'a> BatchWriter<'a> {
         }
         if how == Written::Dropped {
             self.log_first(route, &message, Reason::TooLarge.as_str(), true);
-            self.record((Outcome::Dropped, Reason::TooLarge.as_str()), route, &message);
+            self.record((MessageOutcome::Dropped, Reason::TooLarge.as_str()), route, &message);
         }
         if let Written::DeadLetter(dest, size) = how {
             let (id, origin_us) = message.identity();

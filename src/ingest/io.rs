@@ -7,7 +7,7 @@ use super::postgres::row::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::fanout::writer::BatchWriter;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::Reason;
 use crate::time::{Millis, Now};
 
@@ -29,7 +29,7 @@ impl SourceCtx<'_> {
     }
 
     /// Counts messages that do not reach their destination: see `Outcomes::record`.
-    pub fn record(&mut self, what: (Outcome, &'static str), count: u64, cause: &str) {
+    pub fn record(&mut self, what: (MessageOutcome, &'static str), count: u64, cause: &str) {
         self.batch.producer().outcomes.record(what, count, || cause.to_owned());
     }
 

@@ -27,13 +27,13 @@ use crate::control::sizing::Sizing;
 use crate::fanout::explain::explain_sample;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::FoundFile;
-use crate::status::advice::{Advisor, Names};
+use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::reason;
 use crate::workers::http::{bind, by_address, tls};
 use crate::workers::plugin::inspect;
 
 /// The result of a check.
-pub(crate) struct Checked {
+pub(crate) struct CheckResult {
     /// The gravest come first.
     pub findings: Vec<Finding>,
     /// The shards and buffers that a start would use. `None` if a finding says why it cannot.
@@ -41,7 +41,7 @@ pub(crate) struct Checked {
 }
 
 /// Checks the configuration and the saved state, and unless `is_offline` also the servers.
-pub(crate) fn check(mut plan: Config, is_offline: bool) -> Checked {
+pub(crate) fn check(mut plan: Config, is_offline: bool) -> CheckResult {
     let mut findings = if is_offline { Vec::new() } else { route_mapping::fetch_all(&mut plan) };
     let dir = &plan.daemon.state_dir;
     let files = match statedir::read(dir) {
@@ -76,13 +76,13 @@ pub(crate) fn check(mut plan: Config, is_offline: bool) -> Checked {
         finding.advice = advisor.fill(&finding.advice, &names_of(finding));
     }
     findings.sort_by_key(|finding| finding.class);
-    Checked { findings, sizing: sizing.ok() }
+    CheckResult { findings, sizing: sizing.ok() }
 }
 
 /// The source of a finding whose subject starts with `sources.<key>`.
-fn names_of(finding: &Finding) -> Names {
+fn names_of(finding: &Finding) -> AdviceNames {
     let rest = finding.subject.strip_prefix("sources.");
-    Names::default().with_some("source", rest.and_then(|it| it.split([':', '.', ' ']).next()))
+    AdviceNames::default().with_some("source", rest.and_then(|it| it.split([':', '.', ' ']).next()))
 }
 
 /// Checks the plan, this machine and the state directory.
@@ -226,7 +226,7 @@ fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
         (Err(error), Some(OnCorruptState::Fail)) => {
             let mut note = Finding::note(file.file.clone(), error.to_string());
             if plan.mirrors.iter().any(|mirror| mirror.key == file.source) && !error.is_newer() {
-                note.advice = Names::of(&file.source).fill(reason::STATE_UNREADABLE.advice);
+                note.advice = AdviceNames::of(&file.source).fill(reason::STATE_UNREADABLE.advice);
             }
             return Some(Finding { class: Class::State, ..note });
         }

@@ -10,15 +10,15 @@ use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtime, Runtimes};
 
 /// Both clusters of a mirror.
-pub(crate) struct Clusters {
+pub(crate) struct MirrorClusters {
     pub up: AdminClient,
     pub down: AdminClient,
 }
 
-impl Clusters {
-    pub fn new(source: &MirrorPlan, resolver: &Rc<Resolver>) -> Clusters {
+impl MirrorClusters {
+    pub fn new(source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
         let up = AdminClient::for_command(&source.from, resolver);
-        Clusters { up, down: AdminClient::for_command(&source.to, resolver) }
+        MirrorClusters { up, down: AdminClient::for_command(&source.to, resolver) }
     }
 
     pub async fn close(&self) {
@@ -28,26 +28,26 @@ impl Clusters {
 
 /// The clusters of a mirror for a command that blocks between its requests. The connections are
 /// opened on demand, and closed when this is dropped.
-pub(crate) struct Connections {
+pub(crate) struct MirrorConnections {
     runtime: Runtime,
     /// `None` only while this is dropped.
-    clusters: Option<Clusters>,
+    clusters: Option<MirrorClusters>,
 }
 
-impl Connections {
-    pub fn new(config: &Config, source: &MirrorPlan) -> Result<Connections, AdminError> {
+impl MirrorConnections {
+    pub fn new(config: &Config, source: &MirrorPlan) -> Result<MirrorConnections, AdminError> {
         let (runtime, resolver) = start_runtime(config, &source.from)?;
-        Ok(Connections { runtime, clusters: Some(Clusters::new(source, &resolver)) })
+        Ok(MirrorConnections { runtime, clusters: Some(MirrorClusters::new(source, &resolver)) })
     }
 
     /// Runs `work` on this thread. The connections are served only meanwhile.
-    pub fn run<T>(&mut self, work: impl AsyncFnOnce(&Clusters) -> T) -> T {
+    pub fn run<T>(&mut self, work: impl AsyncFnOnce(&MirrorClusters) -> T) -> T {
         let clusters = self.clusters.as_ref().expect("the clusters stay until the drop");
         self.runtime.block_on(work(clusters))
     }
 }
 
-impl Drop for Connections {
+impl Drop for MirrorConnections {
     fn drop(&mut self) {
         if let Some(clusters) = self.clusters.take().filter(|_| !std::thread::panicking()) {
             self.runtime.block_on(async move { clusters.close().await });
@@ -59,9 +59,9 @@ impl Drop for Connections {
 pub(crate) fn with_clusters<T>(
     config: &Config,
     source: &MirrorPlan,
-    work: impl AsyncFnOnce(&Clusters) -> Result<T, AdminError>,
+    work: impl AsyncFnOnce(&MirrorClusters) -> Result<T, AdminError>,
 ) -> Result<T, AdminError> {
-    Connections::new(config, source)?.run(work)
+    MirrorConnections::new(config, source)?.run(work)
 }
 
 /// The same for one cluster.

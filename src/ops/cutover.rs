@@ -20,15 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use self::group::GroupMirror;
-use self::inventory::Survey;
+use self::inventory::UpstreamInventory;
 use self::mirror::{LocalMirror, Mirror};
-use self::summary::{Missing, Obstacle, Offsets, Summary, few};
-use self::topics::Subject;
-use super::clusters::Connections;
-use super::exit::{Exit, Failure};
+use self::summary::{CutoverObstacle, CutoverSummary, LastOffsetSync, Missing, few};
+use self::topics::CutoverScope;
+use super::clusters::MirrorConnections;
+use super::exit::{CommandFailure, Exit};
 use super::running_source::ConnectToDaemon;
-use super::state::shared_source::SharedSource;
-use super::verify::{self, Saved, Scope, Start};
+use super::state::shared_source::EtcdSource;
+use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{readiness, text};
 use crate::admin_client::AdminError;
 use crate::config::{Config, MirrorPlan, TopicPlan};
@@ -41,8 +41,8 @@ use crate::statefile::StateFiles;
 /// The messages at the end of each partition that are compared.
 const TAIL_MESSAGES: u64 = 1_000;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The pause between two surveys, and between two progress lines.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two inventories, and between two progress lines.
+const INVENTORY_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Which mirror to end. The fields are the flags of `tidegate cutover`.
@@ -62,33 +62,39 @@ pub(crate) struct CutoverRequest<'a> {
 }
 
 /// Copies the topics of the request again, after they were cut over singly.
-pub(crate) fn undo(config: &Config, args: &CutoverRequest<'_>) -> Result<(), Failure> {
+pub(crate) fn undo(config: &Config, args: &CutoverRequest<'_>) -> Result<(), CommandFailure> {
     verify::exact_mirror(config, &args.source).map_err(|why| (Exit::Usage, why))?;
     topics::undo(args, &mut *open_mirror(config, args)?)
 }
 
 /// Ends the mirror. A failure after the first step is part of the summary, which also says how
 /// far the command came.
-pub(crate) fn cut_over(config: &Config, args: &CutoverRequest<'_>) -> Result<Summary, Failure> {
+pub(crate) fn cut_over(
+    config: &Config,
+    args: &CutoverRequest<'_>,
+) -> Result<CutoverSummary, CommandFailure> {
     let usage = |why| (Exit::Usage, why);
     let source = verify::exact_mirror(config, &args.source).map_err(usage)?;
-    let mirror = open_mirror(config, args)?;
+    let mut mirror = open_mirror(config, args)?;
     let names = readiness::names(config, source).without(mirror.held_topics()?.cut_over());
-    let Subject { config, mirror, warning } = topics::select(config, source, args, mirror)?;
+    let CutoverScope { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
-    let mut summary =
-        Summary { is_dry_run: args.dry_run, is_forced: args.force, ..Summary::default() };
+    let mut summary = CutoverSummary {
+        is_dry_run: args.dry_run,
+        is_forced: args.force,
+        ..CutoverSummary::default()
+    };
     summary.warnings.extend(warning);
     summary.topics.clone_from(&args.topic);
     let topics = BTreeSet::new();
-    let connections = Connections::new(&config, source).map_err(peer)?;
+    let connections = MirrorConnections::new(&config, source).map_err(peer)?;
     let mut cutover =
         Cutover { args, config: &config, source, names, mirror, connections, topics, summary };
     let failure = cutover.perform().err();
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
     }
-    Ok(Summary { failure, ..cutover.summary })
+    Ok(CutoverSummary { failure, ..cutover.summary })
 }
 
 struct Cutover<'a> {
@@ -98,19 +104,19 @@ struct Cutover<'a> {
     /// Of the whole source, of which `config` may have only some topics.
     names: Names,
     mirror: Box<dyn Mirror + 'a>,
-    connections: Connections,
-    /// Every topic that the state files or a survey have shown.
+    connections: MirrorConnections,
+    /// Every topic that the state files or an inventory have shown.
     topics: BTreeSet<TopicPlan>,
-    summary: Summary,
+    summary: CutoverSummary,
 }
 
 impl Cutover<'_> {
-    fn perform(&mut self) -> Result<(), Failure> {
+    fn perform(&mut self) -> Result<(), CommandFailure> {
         if self.mirror.is_cut_over()? {
             self.summary.is_cut_over = true;
             let what = if self.args.topic.is_empty() { "the source" } else { "each topic" };
             self.summary.warnings.push(format!("{what} was cut over before"));
-            self.survey()?;
+            self.take_inventory()?;
             self.summary.obstacles.clear();
             return self.finish();
         }
@@ -140,7 +146,7 @@ impl Cutover<'_> {
         stopped
     }
 
-    fn stop(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
+    fn stop(&mut self, first: Option<&UpstreamInventory>) -> Result<(), CommandFailure> {
         self.mirror.pause()?;
         self.check(first)?;
         if !self.summary.is_refused() {
@@ -153,7 +159,7 @@ impl Cutover<'_> {
         Ok(())
     }
 
-    fn finish(&mut self) -> Result<(), Failure> {
+    fn finish(&mut self) -> Result<(), CommandFailure> {
         let marked = match self.args.dry_run {
             true => self.count_marked(),
             false => {
@@ -178,7 +184,7 @@ impl Cutover<'_> {
     }
 
     /// Records the stops, also of partitions that are not behind.
-    fn find_stops(&mut self) -> Result<(), Failure> {
+    fn find_stops(&mut self) -> Result<(), CommandFailure> {
         let (files, saved) = self.read_state()?;
         let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
         let control = files.control(&self.source.key).without_superseded(&entries);
@@ -192,7 +198,7 @@ impl Cutover<'_> {
         MirrorPlan { topics: self.topics.iter().cloned().collect(), ..self.source.clone() }
     }
 
-    fn read_state(&mut self) -> Result<(StateFiles, Saved), Failure> {
+    fn read_state(&mut self) -> Result<(StateFiles, SavedEntries), CommandFailure> {
         let (files, mut saved) = verify::read_state(self.config, &self.source.key)?;
         self.topics.extend(super::topics::saved(self.config, self.source, &files).topics);
         saved.retain(|topic, _| self.topics.contains(topic));
@@ -200,38 +206,44 @@ impl Cutover<'_> {
     }
 
     /// Records what is missing. `None` if upstream cannot be read.
-    fn survey(&mut self) -> Result<Option<Survey>, Failure> {
+    fn take_inventory(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
         let ((_, saved), now) = (self.read_state()?, wall());
         let (config, source) = (self.config, self.source);
-        match self.connections.run(async |both| Survey::read(config, source, both, &saved).await) {
-            Ok(survey) => {
-                self.topics.extend(survey.topics.iter().cloned());
-                self.summary.missing = Missing::of_survey(&survey);
+        match self
+            .connections
+            .run(async |both| UpstreamInventory::read(config, source, both, &saved).await)
+        {
+            Ok(inventory) => {
+                self.topics.extend(inventory.topics.iter().cloned());
+                self.summary.missing = Missing::of_inventory(&inventory);
                 self.summary.upstream_seen_at = Some(text::utc(now.0));
-                Ok(Some(survey))
+                Ok(Some(inventory))
             }
             Err(error) => {
                 let why = format!("upstream cannot be read: {error}");
-                self.summary.obstacles.insert(Obstacle::UpstreamUnreachable, (Exit::Peer, why));
+                self.summary
+                    .obstacles
+                    .insert(CutoverObstacle::UpstreamUnreachable, (Exit::Peer, why));
                 Ok(None)
             }
         }
     }
 
-    /// Waits until the copy has everything of the first survey, and returns that survey.
-    fn wait(&mut self) -> Result<Option<Survey>, Failure> {
+    /// Waits until the copy has everything of the first inventory, and returns that inventory.
+    fn wait(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
         let CutoverRequest { quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
         let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
-        let Some(first) = self.survey()? else { return Ok(None) };
+        let Some(first) = self.take_inventory()? else { return Ok(None) };
         let (started, mut reported) = (Instant::now(), Duration::ZERO);
         loop {
             std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
-                // A survey that began shortly before the period ends would delay the decisive one.
-                Some(rest) if rest < 2 * SURVEY_INTERVAL => rest,
-                _ => SURVEY_INTERVAL,
+                // An inventory that began shortly before the period ends would delay the decisive
+                // one.
+                Some(rest) if rest < 2 * INVENTORY_INTERVAL => rest,
+                _ => INVENTORY_INTERVAL,
             });
             let elapsed = started.elapsed();
-            let Some(now) = self.survey()? else { return Ok(None) };
+            let Some(now) = self.take_inventory()? else { return Ok(None) };
             let (behind, blocker) = (now.behind(&first).count(), self.blocker(&now)?);
             let is_over = behind == 0 || blocker.is_some() || elapsed >= timeout;
             let has_grown = !now.growth_since(&first).is_empty();
@@ -247,7 +259,7 @@ impl Cutover<'_> {
     }
 
     /// Why the partitions that are behind will not all catch up, and what to do.
-    fn blocker(&mut self, now: &Survey) -> Result<Option<String>, Failure> {
+    fn blocker(&mut self, now: &UpstreamInventory) -> Result<Option<String>, CommandFailure> {
         let is_paused = self.mirror.is_paused()?;
         if !self.mirror.has_daemon() {
             return Ok(Some("no daemon runs, so start it".to_owned()));
@@ -268,15 +280,24 @@ impl Cutover<'_> {
         })
     }
 
-    /// Records the obstacles that a survey shows.
-    fn assess(&mut self, first: &Survey, now: &Survey) -> Result<(), Failure> {
+    /// Records the obstacles that an inventory shows.
+    fn assess(
+        &mut self,
+        first: &UpstreamInventory,
+        now: &UpstreamInventory,
+    ) -> Result<(), CommandFailure> {
         let behind = now.behind(first).map(|((topic, id), _)| format!("{topic} partition {id}"));
         let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
         let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
         for (obstacle, names, seen, fix) in [
-            (Obstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
-            (Obstacle::Behind, &behind, "the copy is behind", cause.as_str()),
-            (Obstacle::TopicsRefused, &now.refused, "topics are left out", "exclude or fix them"),
+            (CutoverObstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
+            (CutoverObstacle::Behind, &behind, "the copy is behind", cause.as_str()),
+            (
+                CutoverObstacle::TopicsRefused,
+                &now.refused,
+                "topics are left out",
+                "exclude or fix them",
+            ),
         ] {
             self.summary.obstacles.remove(&obstacle);
             if !names.is_empty() {
@@ -288,9 +309,9 @@ impl Cutover<'_> {
     }
 
     /// The checks of a source at rest. `first` is `None` if upstream cannot be read.
-    fn check(&mut self, first: Option<&Survey>) -> Result<(), Failure> {
+    fn check(&mut self, first: Option<&UpstreamInventory>) -> Result<(), CommandFailure> {
         let ((files, saved), plan) = (self.read_state()?, self.plan());
-        let scope = Scope { start: Start::Tail(TAIL_MESSAGES), share: 1.0 };
+        let scope = VerifyScope { start: VerifyStart::Tail(TAIL_MESSAGES), share: 1.0 };
         let config = self.config;
         let tails = self.connections.run(async |both| match first {
             Some(_) => verify::compare(config, &plan, both, saved.clone(), scope).await,
@@ -298,7 +319,7 @@ impl Cutover<'_> {
         });
         if tails.exit() != Exit::Ok {
             let why = "the tails differ or cannot be compared".to_owned();
-            self.summary.obstacles.insert(Obstacle::Tails, (tails.exit(), why));
+            self.summary.obstacles.insert(CutoverObstacle::Tails, (tails.exit(), why));
         }
         self.summary.tails = Some(tails);
         let Some(first) = first else { return self.recall(&files) };
@@ -315,16 +336,17 @@ impl Cutover<'_> {
             let (readiness, offsets) = self.connections.run(async |both| {
                 readiness::examine(config, both, source, (&plan.topics, entries), rules).await
             });
-            (self.summary.readiness, self.summary.offsets) = (readiness, Some(Offsets(offsets)));
+            (self.summary.readiness, self.summary.offsets) =
+                (readiness, Some(LastOffsetSync(offsets)));
         }
-        match self.survey()? {
+        match self.take_inventory()? {
             Some(last) => self.assess(first, &last),
             None => Ok(()),
         }
     }
 
     /// Records what the daemon and the state files still know of an upstream that is gone.
-    fn recall(&mut self, files: &StateFiles) -> Result<(), Failure> {
+    fn recall(&mut self, files: &StateFiles) -> Result<(), CommandFailure> {
         let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
         let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
         LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
@@ -358,7 +380,7 @@ impl Cutover<'_> {
     }
 }
 
-fn peer(error: AdminError) -> Failure {
+fn peer(error: AdminError) -> CommandFailure {
     (Exit::Peer, error.to_string())
 }
 
@@ -366,8 +388,8 @@ fn peer(error: AdminError) -> Failure {
 fn open_mirror<'a>(
     config: &'a Config,
     args: &'a CutoverRequest<'_>,
-) -> Result<Box<dyn Mirror + 'a>, Failure> {
-    if let Some(source) = SharedSource::open(config, &args.source)? {
+) -> Result<Box<dyn Mirror + 'a>, CommandFailure> {
+    if let Some(source) = EtcdSource::open(config, &args.source)? {
         return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
     }
     let mirror = LocalMirror::open(config, args)?;

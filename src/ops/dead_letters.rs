@@ -15,9 +15,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
 use self::progress::Progress;
-use self::reader::{Reader, read_from};
+use self::reader::{LetterReader, read_from};
 use super::clusters::with_cluster;
-use super::exit::{Exit, Failure};
+use super::exit::{CommandFailure, Exit};
 use super::{route_mapping, text};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
@@ -46,7 +46,7 @@ pub(crate) enum DeadLetterAction {
 }
 
 /// A source and its dead-letter topic.
-struct Target {
+struct DeadLetterTopic {
     source: Arc<str>,
     cluster: Arc<ClusterPlan>,
     topic: TopicName,
@@ -58,15 +58,15 @@ struct Target {
 }
 
 /// A result as text and as JSON.
-pub(crate) struct Output {
+pub(crate) struct DeadLetterOutput {
     pub text: String,
     pub json: Value,
     pub exit: Exit,
 }
 
 impl DeadLetterRequest<'_> {
-    pub fn perform(&self, config: &mut Config) -> Result<Output, Failure> {
-        let mut target = Target::find(config, self).map_err(|why| (Exit::Usage, why))?;
+    pub fn perform(&self, config: &mut Config) -> Result<DeadLetterOutput, CommandFailure> {
+        let mut target = DeadLetterTopic::find(config, self).map_err(|why| (Exit::Usage, why))?;
         let routed = config.routed.iter_mut().find(|it| it.delivery.key == target.source);
         if let (DeadLetterAction::Replay { .. }, Some(routed)) = (self.action, routed) {
             route_mapping::fetch(routed).map_err(|finding| (Exit::Peer, finding.text()))?;
@@ -82,9 +82,9 @@ impl DeadLetterRequest<'_> {
     async fn ask(
         &self,
         cluster: &AdminClient,
-        target: &Target,
+        target: &DeadLetterTopic,
         is_named: bool,
-    ) -> Result<Output, Failure> {
+    ) -> Result<DeadLetterOutput, CommandFailure> {
         let topic = &target.topic;
         if is_named && cluster.topic(topic).await.map_err(peer)?.is_none() {
             return Err((Exit::Usage, format!("topic {topic} does not exist; correct --topic")));
@@ -99,12 +99,12 @@ impl DeadLetterRequest<'_> {
     }
 }
 
-fn peer(error: AdminError) -> Failure {
+fn peer(error: AdminError) -> CommandFailure {
     (Exit::Peer, error.to_string())
 }
 
-impl Target {
-    fn find(config: &Config, args: &DeadLetterRequest<'_>) -> Result<Target, String> {
+impl DeadLetterTopic {
+    fn find(config: &Config, args: &DeadLetterRequest<'_>) -> Result<DeadLetterTopic, String> {
         let mirrors =
             config.mirrors.iter().map(|it| match &config.mirror_options(&it.key).on_bad_record {
                 BadRecordPolicy::DeadLetter(topic) => (&it.key, &it.to, Some(topic.clone()), None),
@@ -130,7 +130,7 @@ impl Target {
             })?,
         };
         let mut others = all.iter().filter(|it| it.0 != *key && it.1.key == cluster.key);
-        Ok(Target {
+        Ok(DeadLetterTopic {
             is_shared: others.any(|it| it.2.as_ref() == Some(&topic)),
             source: Arc::clone(key),
             cluster: Arc::clone(cluster),
@@ -183,12 +183,13 @@ fn cell(value: &Value) -> String {
 
 async fn list(
     cluster: &AdminClient,
-    target: &Target,
+    target: &DeadLetterTopic,
     all: bool,
     limit: usize,
-) -> Result<Output, Failure> {
+) -> Result<DeadLetterOutput, CommandFailure> {
     let mut progress = Progress::read(target)?;
-    let mut reader = Reader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
+    let mut reader =
+        LetterReader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
     let (mut letters, mut count, nothing) = (Vec::new(), 0_u64, Progress::default());
     let skipped = if all { &nothing } else { &progress };
     while let Some((partition, records)) = reader.next(cluster, skipped).await.map_err(peer)? {
@@ -210,20 +211,20 @@ async fn list(
     let rows: Vec<Vec<String>> =
         letters.iter().map(|it| fields.map(|key| cell(&it[key])).into()).collect();
     let mut text = if rows.is_empty() { String::new() } else { text::table(&head, &rows) };
-    let (Target { source, topic, .. }, shown) = (target, rows.len());
+    let (DeadLetterTopic { source, topic, .. }, shown) = (target, rows.len());
     let which = if all { "" } else { " to replay" };
     text += &format!("{source}: {count} dead letters{which} in {topic}, {shown} shown");
     let topic = topic.to_string();
     let json = json!({"source": &**source, "topic": topic, "count": count, "letters": letters});
-    Ok(Output { text, json, exit: Exit::Ok })
+    Ok(DeadLetterOutput { text, json, exit: Exit::Ok })
 }
 
 async fn show(
     cluster: &AdminClient,
-    target: &Target,
+    target: &DeadLetterTopic,
     partition: u32,
     offset: u64,
-) -> Result<Output, Failure> {
+) -> Result<DeadLetterOutput, CommandFailure> {
     let topic = &target.topic;
     let missing = || {
         let place = format!("offset {offset} of {topic} partition {partition}");
@@ -251,5 +252,5 @@ async fn show(
     };
     lines.push(format!("{key}: {}", crate::status::advice::escape_unprintable(&payload)));
     json[key] = payload.into();
-    Ok(Output { text: lines.join("\n"), json, exit: Exit::Ok })
+    Ok(DeadLetterOutput { text: lines.join("\n"), json, exit: Exit::Ok })
 }

@@ -57,28 +57,28 @@ impl From<Exit> for ExitCode {
 }
 
 /// An exit code, and a message that says what went wrong and what to do.
-pub(crate) type Failure = (Exit, String);
+pub(crate) type CommandFailure = (Exit, String);
 
 /// Why a command did not do what was asked.
-pub(crate) enum Stop {
+pub(crate) enum CommandError {
     Config(ConfigErrors),
     Other(Exit, String),
 }
 
-impl From<Declined> for Stop {
-    fn from(Declined(why): Declined) -> Stop {
-        Stop::Other(Exit::Usage, why.to_owned())
+impl From<Declined> for CommandError {
+    fn from(Declined(why): Declined) -> CommandError {
+        CommandError::Other(Exit::Usage, why.to_owned())
     }
 }
 
-impl From<Failure> for Stop {
-    fn from((exit, message): Failure) -> Stop {
-        Stop::Other(exit, message)
+impl From<CommandFailure> for CommandError {
+    fn from((exit, message): CommandFailure) -> CommandError {
+        CommandError::Other(exit, message)
     }
 }
 
-impl From<StateDirError> for Stop {
-    fn from(error: StateDirError) -> Stop {
-        Stop::Other(Exit::State, error.to_string())
+impl From<StateDirError> for CommandError {
+    fn from(error: StateDirError) -> CommandError {
+        CommandError::Other(Exit::State, error.to_string())
     }
 }

@@ -15,18 +15,18 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use self::summary::{Obstacle, Progress, Summary, Uncopied};
+use self::summary::{FailbackObstacle, FailbackStage, FailbackSummary, Uncopied};
 use super::clusters::with_clusters;
-use super::exit::{Exit, Stop};
-use super::rebuild::outcome::Outcome;
+use super::exit::{CommandError, Exit};
+use super::rebuild::outcome::RebuildOutcome;
 use super::rebuild::tail::Tail;
 use super::rebuild::{
-    Decided, RebuildRequest, check_ends, check_files, check_refused, lookup, peer, source_of,
+    PlannedRebuild, RebuildRequest, check_ends, check_files, check_refused, lookup, peer, source_of,
 };
 use super::running_source::ConnectToDaemon;
 use super::state::local_source::LocalSource;
-use super::state::shared_source::SharedSource;
-use super::state::store::{self, Standing, Store};
+use super::state::shared_source::EtcdSource;
+use super::state::store::{self, CutoverState, StateStore};
 use super::{statedir, verify};
 use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::Direction;
@@ -52,27 +52,27 @@ pub(crate) struct FailbackRequest<'a> {
 
 /// Reverses the mirror. Any failure but a refused configuration is part of the summary, which
 /// also says how far the command came.
-pub(crate) fn fail_back(args: &FailbackRequest<'_>) -> Result<Summary, ConfigErrors> {
-    let mut summary = Summary::new(&args.source, args.dry_run);
+pub(crate) fn fail_back(args: &FailbackRequest<'_>) -> Result<FailbackSummary, ConfigErrors> {
+    let mut summary = FailbackSummary::new(&args.source, args.dry_run);
     match perform(args, &mut summary) {
         Ok(()) => {}
-        Err(Stop::Config(errors)) => return Err(errors),
-        Err(Stop::Other(exit, why)) => summary.failure = Some((exit, why)),
+        Err(CommandError::Config(errors)) => return Err(errors),
+        Err(CommandError::Other(exit, why)) => summary.failure = Some((exit, why)),
     }
     Ok(summary)
 }
 
-fn perform(args: &FailbackRequest<'_>, summary: &mut Summary) -> Result<(), Stop> {
+fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<(), CommandError> {
     let key = args.source.as_str();
     // The other sources may already be written for the direction to come.
     let config = load(args, |dir| {
-        let standing = Standing::read(dir, key, None).map_err(|(_, why)| why)?;
+        let standing = CutoverState::read(dir, key, None).map_err(|(_, why)| why)?;
         Ok(standing.failback.or(standing.direction))
     })?;
     verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
-    let (dir, shared) = (&config.daemon.state_dir, SharedSource::open(&config, key)?);
-    let header = shared.as_ref().and_then(SharedSource::header);
-    let standing = Standing::read(dir, key, header)?;
+    let (dir, shared) = (&config.daemon.state_dir, EtcdSource::open(&config, key)?);
+    let header = shared.as_ref().and_then(EtcdSource::header);
+    let standing = CutoverState::read(dir, key, header)?;
     if !standing.is_cut_over {
         let is_partial = !store::held(dir, key, header)?.is_empty();
         summary.handle_not_cut_over(standing.direction, is_partial);
@@ -86,12 +86,12 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut Summary) -> Result<(), Stop
 
     let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
     let all = match &store {
-        Some(store) if Standing::read(dir, key, store.header())? != standing => {
+        Some(store) if CutoverState::read(dir, key, store.header())? != standing => {
             let why = "another command has changed the source meanwhile; run this one again";
-            return Err(Stop::Other(Exit::State, why.to_owned()));
+            return Err(CommandError::Other(Exit::State, why.to_owned()));
         }
-        Some(Store::Directory(source)) => source.read()?,
-        Some(Store::Etcd(source)) => source.files(),
+        Some(StateStore::Directory(source)) => source.read()?,
+        Some(StateStore::Etcd(source)) => source.files(),
         None => verify::read_state(config, key)?.0,
     };
     let (source, decided) = compare(args, config, &all, summary)?;
@@ -100,25 +100,27 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut Summary) -> Result<(), Stop
             "the saved positions are those of a copy {wanted}, so from and to have been swapped \
              since the cutover; swap them back, and run this command again"
         );
-        return Err(Stop::Other(Exit::Usage, why));
+        return Err(CommandError::Other(Exit::Usage, why));
     }
     std::thread::sleep(args.quiet_period);
     match check_ends(config, &source, &decided.outcomes) {
-        Err(Stop::Other(Exit::Findings, why)) => summary.obstacles.push((Obstacle::Grows, why)),
+        Err(CommandError::Other(Exit::Findings, why)) => {
+            summary.obstacles.push((FailbackObstacle::Grows, why))
+        }
         checked => checked?,
     }
-    let is_forced = |(it, _): &(Obstacle, _)| args.force && *it != Obstacle::Grows;
+    let is_forced = |(it, _): &(FailbackObstacle, _)| args.force && *it != FailbackObstacle::Grows;
     let Some(mut store) = store.filter(|_| summary.obstacles.iter().all(is_forced)) else {
         return Ok(());
     };
     check_refused(&source, &decided.outcomes, decided.lost(&store).as_deref())?;
     check_stops(&source, &decided.outcomes)?;
     store.begin_failback(key, &wanted)?;
-    summary.progress = Progress::Begun;
+    summary.progress = FailbackStage::Begun;
     decided.save(config, &source, &mut store)?;
     store.release_topics(key, |_| true)?;
     store.finish_failback(key)?;
-    summary.progress = Progress::Done;
+    summary.progress = FailbackStage::Done;
     summary.warnings.extend(await_daemon(dir, key, &wanted));
     Ok(())
 }
@@ -127,27 +129,27 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut Summary) -> Result<(), Stop
 fn load(
     args: &FailbackRequest<'_>,
     find: impl Fn(&Path) -> Result<Option<Direction>, String>,
-) -> Result<Config, Stop> {
+) -> Result<Config, CommandError> {
     let find = |dir: &Path, key: &str| match key == args.source {
         true => find(dir),
         false => direction::saved(dir, key),
     };
-    Config::load_with(&args.config, true, &find).map_err(Stop::Config)
+    Config::load_with(&args.config, true, &find).map_err(CommandError::Config)
 }
 
 fn lock<'a>(
     args: &'a FailbackRequest<'_>,
     config: &'a Config,
-    shared: Option<SharedSource<'a>>,
-) -> Result<Store<'a>, Stop> {
+    shared: Option<EtcdSource<'a>>,
+) -> Result<StateStore<'a>, CommandError> {
     let Some(mut source) = shared else {
         let local = LocalSource::lock(config, &args.source, args.connect)?;
-        return Ok(Store::Directory(Box::new(local)));
+        return Ok(StateStore::Directory(Box::new(local)));
     };
     source.require_complete()?;
     source.lock("failback")?;
     source.require_complete()?;
-    Ok(Store::Etcd(Box::new(source)))
+    Ok(StateStore::Etcd(Box::new(source)))
 }
 
 /// Does what `state rebuild --accept-tail auto` does before it saves. Also returns the source with
@@ -156,8 +158,8 @@ fn compare(
     args: &FailbackRequest<'_>,
     config: &Config,
     all: &StateFiles,
-    summary: &mut Summary,
-) -> Result<(MirrorPlan, Decided), Stop> {
+    summary: &mut FailbackSummary,
+) -> Result<(MirrorPlan, PlannedRebuild), CommandError> {
     let rebuild = RebuildRequest {
         config: args.config.clone(),
         source: args.source.clone(),
@@ -174,7 +176,8 @@ fn compare(
     let own: BTreeSet<_> = saved.iter().map(|it| (&it.downstream, &it.upstream)).collect();
     let (mut source, copies) = (found.plan, found.copies.into_iter().map(|(topic, _)| topic));
     source.topics.extend(copies.filter(|it| own.contains(&(&it.upstream, &it.downstream))));
-    let mut decided = Decided::new(config, index, &source, all, &rebuild, &Default::default())?;
+    let mut decided =
+        PlannedRebuild::new(config, index, &source, all, &rebuild, &Default::default())?;
     let mut uncopied = never_copied(config, &source, &decided.outcomes)?;
     // A refused topic has not been compared.
     let options = config.mirror_options(&source.key);
@@ -192,8 +195,8 @@ fn compare(
 fn never_copied(
     config: &Config,
     source: &MirrorPlan,
-    outcomes: &[Outcome],
-) -> Result<Vec<Uncopied>, Stop> {
+    outcomes: &[RebuildOutcome],
+) -> Result<Vec<Uncopied>, CommandError> {
     let (mut old, key) = (config.clone(), &*source.key);
     config.direction(key).iter().for_each(|it| old.set_direction(key, &it.reversed()));
     let forward = verify::exact_mirror(&old, key).map_err(peer)?;
@@ -219,9 +222,10 @@ fn never_copied(
 }
 
 /// A refused partition stops at its saved entry. Without one under its names it starts as new.
-fn check_stops(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
-    let is_new =
-        |it: &&Outcome| it.begins_anew() || (it.is_refused() && it.upstream != it.downstream);
+fn check_stops(source: &MirrorPlan, outcomes: &[RebuildOutcome]) -> Result<(), CommandError> {
+    let is_new = |it: &&RebuildOutcome| {
+        it.begins_anew() || (it.is_refused() && it.upstream != it.downstream)
+    };
     let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
     let Some(outcome) = outcomes.iter().find(is_new).filter(|_| appends) else { return Ok(()) };
     let why = format!(
@@ -229,7 +233,7 @@ fn check_stops(source: &MirrorPlan, outcomes: &[Outcome]) -> Result<(), Stop> {
          stopped; set \"fail\", reload, and run this command again",
         outcome.name()
     );
-    Err(Stop::Other(Exit::Usage, why))
+    Err(CommandError::Other(Exit::Usage, why))
 }
 
 /// Waits until the commands that follow on this machine see the direction. Returns a warning.

@@ -2,9 +2,9 @@
 //! whether its clients could move. It changes nothing and takes no lock, so it can run beside a
 //! daemon.
 
-use super::check::online::dry_run::{self, Outlook};
-use super::clusters::Connections;
-use super::exit::{Exit, Failure};
+use super::check::online::dry_run::{self, MirrorDryRun};
+use super::clusters::MirrorConnections;
+use super::exit::{CommandFailure, Exit};
 use super::readiness;
 use super::state::saved::SavedState;
 use super::statedir::{self, StateDirError};
@@ -12,13 +12,13 @@ use crate::config::{Config, Partitions};
 use crate::control::offsets::Rules;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
-use crate::status::readiness::Readiness;
+use crate::status::readiness::CutoverReadiness;
 
 /// A balanced mirror cannot be cut over, so it has no readiness report.
 pub(crate) fn plan(
     config: &Config,
     source: Option<&str>,
-) -> Result<Vec<(Outlook, Option<Readiness>)>, Failure> {
+) -> Result<Vec<(MirrorDryRun, Option<CutoverReadiness>)>, CommandFailure> {
     let all = config.mirrors.iter();
     let chosen: Vec<_> =
         all.clone().filter(|it| source.is_none_or(|key| *it.key == *key)).collect();
@@ -39,19 +39,19 @@ pub(crate) fn plan(
     chosen.iter().try_for_each(|it| saved.require(&it.key))?;
     let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
     let each = chosen.into_iter().map(|source| {
-        let connections = Connections::new(config, source);
+        let connections = MirrorConnections::new(config, source);
         let mut connections = connections.map_err(|error| (Exit::Findings, error.to_string()))?;
         connections.run(async |clusters| {
-            let outlook = dry_run::ask(config, clusters, source, &files, running).await?;
+            let dry_run = dry_run::ask(config, clusters, source, &files, running).await?;
             if source.partitions != Partitions::Preserve {
-                return Ok((outlook, None));
+                return Ok((dry_run, None));
             }
             let entries = newest_feeds(files.usable().filter(|file| file.source == source.key));
-            let topics = (&outlook.selected.plan.topics[..], entries.iter());
+            let topics = (&dry_run.selected.plan.topics[..], entries.iter());
             let source = (&**source, &readiness::names(config, source));
             let rules = Rules { is_dry: true, ..Rules::default() };
             let (readiness, _) = readiness::examine(config, clusters, source, topics, rules).await;
-            Ok((outlook, Some(readiness)))
+            Ok((dry_run, Some(readiness)))
         })
     });
     each.collect()

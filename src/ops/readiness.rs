@@ -4,12 +4,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use super::clusters::Clusters;
+use super::clusters::MirrorClusters;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::offsets::{Copies, Report, Rules, SyncScope, sync_once};
 use crate::control::readiness::{Check, Mode, Names};
 use crate::statefile::FeedState;
-use crate::status::readiness::Readiness;
+use crate::status::readiness::CutoverReadiness;
 
 pub(crate) fn names(config: &Config, source: &MirrorPlan) -> Names {
     Names::new(&source.topics, &config.mirror_options(&source.key).selection)
@@ -21,11 +21,11 @@ pub(crate) fn names(config: &Config, source: &MirrorPlan) -> Names {
 /// their saved positions. The standalone consumers of the configuration are added to `rules`.
 pub(crate) async fn examine<'a>(
     config: &Config,
-    Clusters { up, down }: &Clusters,
+    MirrorClusters { up, down }: &MirrorClusters,
     (source, names): (&MirrorPlan, &Names),
     (topics, entries): (&[TopicPlan], impl Iterator<Item = &'a FeedState>),
     rules: Rules,
-) -> (Readiness, Report) {
+) -> (CutoverReadiness, Report) {
     let options = config.mirror_options(&source.key);
     let mut copies = Copies::saved(entries);
     copies.restrict_to(topics);

@@ -21,17 +21,17 @@ pub(crate) mod tail;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use self::lookup::{Answer, Looked, Wanted};
-use self::outcome::{Kind, Outcome};
+use self::lookup::{LookupAnswer, LookupRequest, PartitionLookup};
+use self::outcome::{RebuildOutcome, RebuildResult};
 use self::tail::Tail;
-use super::exit::{Exit, Stop};
+use super::exit::{CommandError, Exit};
 use super::operator::Operator;
 use super::running_source::ConnectToDaemon;
-use super::state::forget::{self, Selection};
+use super::state::forget::{self, EntrySelection};
 use super::state::local_source::LocalSource;
 use super::state::saved::load_config;
-use super::state::shared_source::SharedSource;
-use super::state::store::{Store, written_direction};
+use super::state::shared_source::EtcdSource;
+use super::state::store::{StateStore, written_direction};
 use super::state::{SetAside, control, records, set_aside};
 use crate::batch::{Direction, SourceKey};
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions, TopicPlan};
@@ -56,7 +56,7 @@ pub(crate) struct RebuildRequest {
 
 /// What a rebuild has found and written.
 pub(crate) struct Rebuilt {
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<RebuildOutcome>,
     /// The state files, or the keys in etcd.
     pub written: Vec<String>,
     pub aside: SetAside,
@@ -64,7 +64,7 @@ pub(crate) struct Rebuilt {
 
 impl Rebuilt {
     pub fn exit(&self) -> Exit {
-        if self.outcomes.iter().any(Outcome::is_refused) { Exit::Findings } else { Exit::Ok }
+        if self.outcomes.iter().any(RebuildOutcome::is_refused) { Exit::Findings } else { Exit::Ok }
     }
 }
 
@@ -73,13 +73,13 @@ fn lock<'a>(
     plan: &'a Config,
     args: &'a RebuildRequest,
     connect: ConnectToDaemon<'_>,
-) -> Result<(Store<'a>, StateFiles), Stop> {
-    let Some(mut source) = SharedSource::open(plan, &args.source)? else {
+) -> Result<(StateStore<'a>, StateFiles), CommandError> {
+    let Some(mut source) = EtcdSource::open(plan, &args.source)? else {
         let source = LocalSource::lock(plan, &args.source, connect)?;
         let files = source.read()?;
-        return Ok((Store::Directory(Box::new(source)), files));
+        return Ok((StateStore::Directory(Box::new(source)), files));
     };
-    let is_enough = |source: &SharedSource<'_>| match args.topic {
+    let is_enough = |source: &EtcdSource<'_>| match args.topic {
         Some(_) => source.require_complete(),
         None => Ok(()),
     };
@@ -89,10 +89,10 @@ fn lock<'a>(
     source.lock("state rebuild")?;
     is_enough(&source)?;
     let files = source.files();
-    Ok((Store::Etcd(Box::new(source)), files))
+    Ok((StateStore::Etcd(Box::new(source)), files))
 }
 
-fn keys_name(source: &SharedSource<'_>) -> String {
+fn keys_name(source: &EtcdSource<'_>) -> String {
     source.name(&Key::State(Unit::of_source(&source.key)))
 }
 
@@ -101,13 +101,13 @@ pub(crate) fn rebuild(
     args: &RebuildRequest,
     operator: &dyn Operator,
     connect: ConnectToDaemon<'_>,
-) -> Result<Rebuilt, Stop> {
+) -> Result<Rebuilt, CommandError> {
     let is_auto = args.accept_tail == [Tail::AUTO];
     if args.topic.is_none() && !args.accept_tail.is_empty() && !is_auto {
         let message = "--accept-tail with an offset needs a topic: add --topic";
-        return Err(Stop::Other(Exit::Usage, message.to_owned()));
+        return Err(CommandError::Other(Exit::Usage, message.to_owned()));
     }
-    let mut plan = load_config(&args.config).map_err(Stop::Config)?;
+    let mut plan = load_config(&args.config).map_err(CommandError::Config)?;
     let written = match args.topic {
         Some(_) => None,
         None => written_direction(&args.config, &plan, &args.source)?,
@@ -117,23 +117,23 @@ pub(crate) fn rebuild(
     let source = &lookup::with_discovered(&plan, source, args.topic.as_deref()).map_err(peer)?;
     check_topic(source, args)?;
     let places = tail::places(args.partition, &args.accept_tail);
-    let accept = &places.map_err(|message| Stop::Other(Exit::Usage, message))?;
+    let accept = &places.map_err(|message| CommandError::Other(Exit::Usage, message))?;
     let (store, all) = lock(&plan, args, connect)?;
     check_files(&all.of(&source.key), args)?;
-    let decided = Decided::new(&plan, index, source, &all, args, accept)?;
+    let decided = PlannedRebuild::new(&plan, index, source, &all, args, accept)?;
     conclude(args, operator, &plan, source, store, decided, written.as_ref())
 }
 
 /// A rebuild that has written nothing yet.
-pub(crate) struct Decided {
+pub(crate) struct PlannedRebuild {
     /// The files of the source.
     files: StateFiles,
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<RebuildOutcome>,
     /// The files to write.
     states: Vec<SourceState>,
 }
 
-impl Decided {
+impl PlannedRebuild {
     /// Queries the clusters. `index` is the source's place among the mirrors.
     pub(crate) fn new(
         plan: &Config,
@@ -142,18 +142,18 @@ impl Decided {
         all: &StateFiles,
         args: &RebuildRequest,
         accept: &BTreeMap<u32, u64>,
-    ) -> Result<Decided, Stop> {
+    ) -> Result<PlannedRebuild, CommandError> {
         // A plan that cannot start must not block a rebuild. The daemon moves entries between
         // shards when it starts.
         let shards = Sizing::plan(plan, all).map_or(1, |sizing| sizing.shards());
         let (placement, files) = (Placement::of(plan, shards), all.of(&source.key));
         let selection = args.topic.as_deref();
-        let selection = selection.map(|topic| Selection { topic, partition: args.partition });
+        let selection = selection.map(|topic| EntrySelection { topic, partition: args.partition });
         let saved = newest_feeds(files.usable());
         let is_auto = args.accept_tail == [Tail::AUTO];
         let (skips_new, quiet) = (is_auto && selection.is_none(), args.is_quiet);
-        let wanted = Wanted { source, selection, accept, saved: &saved, skips_new, quiet };
-        let looked = lookup::look(plan, wanted).map_err(peer)?;
+        let wanted = LookupRequest { source, selection, accept, saved: &saved, skips_new, quiet };
+        let looked = lookup::look_up(plan, wanted).map_err(peer)?;
 
         let (now, mut outcomes) = (wall().0, Vec::new());
         for mut looked in looked {
@@ -167,7 +167,7 @@ impl Decided {
             if is_auto {
                 outcome::accept_agreed(&mut looked);
             }
-            outcomes.push(Outcome::of(looked, topic, saved, now));
+            outcomes.push(RebuildOutcome::of(looked, topic, saved, now));
         }
         let first_topic = first_topics(plan).get(index).copied().unwrap_or(0);
         let home = |entry: &FeedState| {
@@ -176,9 +176,9 @@ impl Decided {
         };
         let entries = outcomes.iter().filter_map(|outcome| outcome.entry.clone()).collect();
         let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
-        let removed: Vec<_> = outcomes.iter().filter_map(Outcome::removed).collect();
+        let removed: Vec<_> = outcomes.iter().filter_map(RebuildOutcome::removed).collect();
         forget::remove(&mut states, &files, &removed, now);
-        Ok(Decided { files, outcomes, states })
+        Ok(PlannedRebuild { files, outcomes, states })
     }
 
     /// Removes the positions of these topics, for which the daemon would otherwise wait for ever.
@@ -191,17 +191,21 @@ impl Decided {
             let entries: Vec<&FeedState> = saved.iter().filter(is_it).collect();
             forget::remove(&mut self.states, &self.files, &entries, now);
             for entry in entries {
-                let answer = Answer::Deleted(Box::new(entry.clone()));
-                let looked = Looked { topic: 0, partition: Some(entry.partition), answer };
-                self.outcomes.push(Outcome::of(looked, topic, Some(entry), now));
+                let answer = LookupAnswer::Deleted(Box::new(entry.clone()));
+                let looked = PartitionLookup { topic: 0, partition: Some(entry.partition), answer };
+                self.outcomes.push(RebuildOutcome::of(looked, topic, Some(entry), now));
             }
         }
     }
 
     /// Whether some partition was last copied in the direction of this rebuild.
     pub(crate) fn is_of_this_direction(&self) -> bool {
-        let has_position =
-            |it: &&Outcome| matches!(it.kind, Kind::Found | Kind::Unchanged | Kind::Accepted);
+        let has_position = |it: &&RebuildOutcome| {
+            matches!(
+                it.kind,
+                RebuildResult::Found | RebuildResult::Unchanged | RebuildResult::Accepted
+            )
+        };
         self.outcomes
             .iter()
             .filter(has_position)
@@ -213,10 +217,12 @@ impl Decided {
     }
 
     /// A file that cannot be read, or the keys of the source if etcd has lost some of them.
-    pub(crate) fn lost(&self, store: &Store<'_>) -> Option<String> {
+    pub(crate) fn lost(&self, store: &StateStore<'_>) -> Option<String> {
         self.broken().into_iter().next().map(|file| file.file).or_else(|| match store {
-            Store::Etcd(source) => source.require_complete().is_err().then(|| keys_name(source)),
-            Store::Directory(_) => None,
+            StateStore::Etcd(source) => {
+                source.require_complete().is_err().then(|| keys_name(source))
+            }
+            StateStore::Directory(_) => None,
         })
     }
 
@@ -225,27 +231,27 @@ impl Decided {
         &self,
         plan: &Config,
         source: &MirrorPlan,
-        store: &mut Store<'_>,
-    ) -> Result<(Vec<String>, SetAside), Stop> {
-        let (dir, Decided { files, outcomes, states, .. }) = (&plan.daemon.state_dir, self);
+        store: &mut StateStore<'_>,
+    ) -> Result<(Vec<String>, SetAside), CommandError> {
+        let (dir, PlannedRebuild { files, outcomes, states, .. }) = (&plan.daemon.state_dir, self);
         let rebuilt = outcomes.iter().filter(|outcome| outcome.is_change());
         let topics: BTreeSet<_> = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
         lookup::turn_around(plan, source, &topics).map_err(peer)?;
         let is_reversed = outcomes.iter().any(|outcome| outcome.replaced.is_some());
         Ok(match store {
-            Store::Directory(_) => {
+            StateStore::Directory(_) => {
                 if is_reversed {
                     control::remember(dir, plan, files, &source.key)?;
                 }
                 let names = states.iter().map(|state| file_name(&state.source, state.shard));
                 (names.collect(), write_files(dir, files, &self.broken(), states)?)
             }
-            Store::Etcd(source) => {
+            StateStore::Etcd(source) => {
                 if is_reversed {
                     records::remember(plan, source)?;
                 }
                 let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
-                let removed = outcomes.iter().filter_map(Outcome::removed);
+                let removed = outcomes.iter().filter_map(RebuildOutcome::removed);
                 let aside = records::rebuild(dir, source, entries, removed)?;
                 (Vec::from_iter((!topics.is_empty()).then(|| keys_name(source))), aside)
             }
@@ -256,8 +262,8 @@ impl Decided {
 pub(crate) fn source_of<'a>(
     plan: &'a Config,
     args: &RebuildRequest,
-) -> Result<(usize, &'a MirrorPlan), Stop> {
-    let usage = |message| Err(Stop::Other(Exit::Usage, message));
+) -> Result<(usize, &'a MirrorPlan), CommandError> {
+    let usage = |message| Err(CommandError::Other(Exit::Usage, message));
     let found = plan.mirrors.iter().position(|source| *source.key == *args.source);
     let Some((index, source)) = found.and_then(|i| plan.mirrors.get(i).map(|s| (i, s))) else {
         let known: Vec<&str> = plan.mirrors.iter().map(|source| &*source.key).collect();
@@ -289,7 +295,7 @@ pub(crate) fn source_of<'a>(
     Ok((index, source))
 }
 
-fn check_topic(source: &MirrorPlan, args: &RebuildRequest) -> Result<(), Stop> {
+fn check_topic(source: &MirrorPlan, args: &RebuildRequest) -> Result<(), CommandError> {
     const MOST_NAMED: usize = 20;
     let mut known: Vec<String> = source.topics.iter().map(|t| t.upstream.to_string()).collect();
     let Some(name) = args.topic.as_ref().filter(|name| !known.contains(name)) else {
@@ -300,22 +306,22 @@ fn check_topic(source: &MirrorPlan, args: &RebuildRequest) -> Result<(), Stop> {
     known.extend((more > 0).then(|| format!("and {more} more")));
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     let message = format!("source {:?} has no topic {name:?}; it has {known}", args.source);
-    Err(Stop::Other(Exit::Usage, message))
+    Err(CommandError::Other(Exit::Usage, message))
 }
 
 /// Refuses a partial rebuild if a file is unreadable. Only a rebuild of everything that the file
 /// may hold can replace it.
-pub(crate) fn check_files(files: &[FoundFile], args: &RebuildRequest) -> Result<(), Stop> {
+pub(crate) fn check_files(files: &[FoundFile], args: &RebuildRequest) -> Result<(), CommandError> {
     for error in files.iter().filter_map(|file| file.state.as_ref().err()) {
         if error.is_newer() {
-            return Err(Stop::Other(Exit::State, error.to_string()));
+            return Err(CommandError::Other(Exit::State, error.to_string()));
         }
         if args.topic.is_some() {
             let message = format!(
                 "{error}; nothing was changed: it may hold positions of other topics and \
                  partitions, so rebuild the whole source first, without --topic"
             );
-            return Err(Stop::Other(Exit::State, message));
+            return Err(CommandError::Other(Exit::State, message));
         }
     }
     Ok(())
@@ -367,10 +373,10 @@ fn conclude(
     operator: &dyn Operator,
     plan: &Config,
     source: &MirrorPlan,
-    mut store: Store<'_>,
-    decided: Decided,
+    mut store: StateStore<'_>,
+    decided: PlannedRebuild,
     direction: Option<&Direction>,
-) -> Result<Rebuilt, Stop> {
+) -> Result<Rebuilt, CommandError> {
     let outcomes = &decided.outcomes;
     operator.inform(outcome::text(outcomes).trim_end());
     let lost = decided.lost(&store);
@@ -392,7 +398,7 @@ fn conclude(
     let reversed = outcomes.iter().filter_map(|outcome| outcome.replaced.as_ref());
     let reversed: BTreeSet<_> = reversed.map(|old| &old.upstream).collect();
     store.release_topics(&source.key, |name| reversed.contains(name))?;
-    if let Store::Etcd(source) = &mut store {
+    if let StateStore::Etcd(source) = &mut store {
         source.complete()?;
     }
     Ok(Rebuilt { outcomes: decided.outcomes, written, aside })
@@ -404,15 +410,15 @@ fn write_files(
     files: &StateFiles,
     broken: &[FoundFile],
     states: &[SourceState],
-) -> Result<SetAside, Stop> {
+) -> Result<SetAside, CommandError> {
     let aside = set_aside(broken).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing was written");
-        Stop::Other(Exit::State, message)
+        CommandError::Other(Exit::State, message)
     })?;
     forget::write(dir, files, states).map_err(|message| {
         let moved: String =
             aside.iter().map(|(from, to)| format!("; {from} is now {to}")).collect();
-        Stop::Other(Exit::State, format!("{message}{moved}"))
+        CommandError::Other(Exit::State, format!("{message}{moved}"))
     })?;
     Ok(aside)
 }
@@ -430,9 +436,9 @@ fn to_go(file: &FoundFile) -> String {
 /// starts as new, which only `on_nonempty_destination = "fail"` detects.
 pub(crate) fn check_refused(
     source: &MirrorPlan,
-    outcomes: &[Outcome],
+    outcomes: &[RebuildOutcome],
     lost: Option<&str>,
-) -> Result<(), Stop> {
+) -> Result<(), CommandError> {
     let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
     let Some(file) = lost.filter(|_| appends) else { return Ok(()) };
     let Some(refused) = outcomes.iter().find(|outcome| outcome.begins_anew()) else {
@@ -445,15 +451,15 @@ pub(crate) fn check_refused(
          same command again, then name its place with --accept-tail",
         refused.name(),
     );
-    Err(Stop::Other(Exit::State, message))
+    Err(CommandError::Other(Exit::State, message))
 }
 
 /// Checks that the destination has not been written to since the search.
 pub(crate) fn check_ends(
     plan: &Config,
     source: &MirrorPlan,
-    outcomes: &[Outcome],
-) -> Result<(), Stop> {
+    outcomes: &[RebuildOutcome],
+) -> Result<(), CommandError> {
     let written = outcomes.iter().filter(|outcome| outcome.entry.is_some());
     let (of, seen): (Vec<_>, Vec<_>) =
         written.filter_map(|o| Some(((o.downstream.clone(), o.partition?), o.end?))).unzip();
@@ -465,12 +471,12 @@ pub(crate) fn check_ends(
                  at {now}: a producer is writing to it; nothing was changed; stop that producer, \
                  then run the same command again"
             );
-            return Err(Stop::Other(Exit::Findings, message));
+            return Err(CommandError::Other(Exit::Findings, message));
         }
     }
     Ok(())
 }
 
-pub(crate) fn peer(message: String) -> Stop {
-    Stop::Other(Exit::Peer, format!("{message}; nothing was changed"))
+pub(crate) fn peer(message: String) -> CommandError {
+    CommandError::Other(Exit::Peer, format!("{message}; nothing was changed"))
 }

@@ -7,22 +7,23 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::exit::Failure;
+use super::exit::CommandFailure;
 
 /// Connects to the daemon. A command calls this only when it needs one.
-pub(crate) type ConnectToDaemon<'a> = &'a dyn Fn() -> Result<Box<dyn RunningSource>, Failure>;
+pub(crate) type ConnectToDaemon<'a> =
+    &'a dyn Fn() -> Result<Box<dyn RunningSource>, CommandFailure>;
 
 /// One source of a running daemon.
 pub(crate) trait RunningSource {
     /// The source's object in `/status`.
-    fn status(&self) -> Result<Value, Failure>;
+    fn status(&self) -> Result<Value, CommandFailure>;
 
     /// Whether the daemon has the source, and it is neither paused nor stopped.
-    fn is_running(&self) -> Result<bool, Failure>;
+    fn is_running(&self) -> Result<bool, CommandFailure>;
 
     /// Sends an admin command without a body, such as `pause`.
-    fn command(&self, command: &str) -> Result<(), Failure>;
+    fn command(&self, command: &str) -> Result<(), CommandFailure>;
 
     /// Repeats a command that outlasts its request, until it has ended or `limit` has passed.
-    fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure>;
+    fn await_command(&self, command: &str, limit: Duration) -> Result<(), CommandFailure>;
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::clusters::Clusters;
+use super::clusters::MirrorClusters;
 use super::state::saved::SavedState;
 use crate::admin_client::{AdminError, ClusterAdmin, or_refusal, try_side_by_side};
 use crate::batch::SourceKey;
@@ -19,7 +19,7 @@ use crate::time::Now;
 
 /// What a daemon that starts now would copy.
 #[derive(Clone, Debug)]
-pub(crate) struct Topics {
+pub(crate) struct DiscoveredTopics {
     /// The listed topics, followed by the matching ones that upstream has, by name.
     pub plan: MirrorPlan,
     /// The matching topics that are not copied.
@@ -35,10 +35,10 @@ pub(crate) struct Topics {
 pub(crate) async fn discover(
     config: &Config,
     plan: &MirrorPlan,
-    clusters: &Clusters,
-) -> Result<Topics, AdminError> {
+    clusters: &MirrorClusters,
+) -> Result<DiscoveredTopics, AdminError> {
     let (refused, deleted, copies) = Default::default();
-    let mut topics = Topics { plan: plan.clone(), refused, deleted, copies };
+    let mut topics = DiscoveredTopics { plan: plan.clone(), refused, deleted, copies };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
     let files = SavedState::read(config).unwrap_or_default().files;
     let Some((mut discovery, mut destinations)) = resume(config, plan, &files) else {
@@ -125,7 +125,7 @@ fn resume(
 pub(crate) async fn returning(
     topic: &TopicPlan,
     is_discovered: bool,
-    Clusters { up, down }: &Clusters,
+    MirrorClusters { up, down }: &MirrorClusters,
 ) -> Result<Option<Origin>, AdminError> {
     let Ok(groups) = or_refusal(up.groups(&topic.upstream).await)? else { return Ok(None) };
     for origin in mark::origins(groups.iter().map(|it| &*it.name)) {

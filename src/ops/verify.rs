@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 
 use indicatif::ProgressBar;
 
-pub(crate) use self::compare::Tally;
-use self::outcome::{Outcome, Verified};
-use self::read::{Job, Reader};
-pub(crate) use self::read::{Saved, Scope, Start};
-use super::clusters::{Clusters, Connections};
-use super::exit::{Exit, Failure};
+pub(crate) use self::compare::MessageTally;
+use self::outcome::{Verified, VerifyOutcome};
+pub(crate) use self::read::{SavedEntries, VerifyScope, VerifyStart};
+use self::read::{SourceVerifier, VerifyJob};
+use super::clusters::{MirrorClusters, MirrorConnections};
+use super::exit::{CommandFailure, Exit};
 use super::state::saved::SavedState;
 use super::topics;
 use crate::admin_client::{ClusterAdmin, try_side_by_side};
@@ -38,7 +38,7 @@ pub(crate) struct VerifyRequest<'a> {
     pub source: Option<&'a str>,
     /// An upstream topic as `STREAM/TOPIC`, or `None` for every topic.
     pub topic: Option<&'a str>,
-    pub scope: Scope,
+    pub scope: VerifyScope,
 }
 
 /// Compares the mirrors, one after the other. Fails if the request selects nothing.
@@ -61,9 +61,10 @@ pub(crate) fn verify_all(
     }
     let VerifyRequest { topic, scope, .. } = *request;
     let bar = new_bar();
-    let each = |source: &MirrorPlan| match Connections::new(config, source) {
+    let each = |source: &MirrorPlan| match MirrorConnections::new(config, source) {
         Ok(mut connections) => connections.run(async |clusters| {
-            verify_source(&Reader { config, source, clusters, scope, bar: &bar }, topic).await
+            verify_source(&SourceVerifier { config, source, clusters, scope, bar: &bar }, topic)
+                .await
         }),
         Err(error) => Some(Verified::refused(&source.key, Exit::Peer, error.to_string())),
     };
@@ -97,7 +98,10 @@ pub(crate) fn exact_mirror<'a>(config: &'a Config, key: &str) -> Result<&'a Mirr
 }
 
 /// The state files of a source, all of them readable, and their newest entries.
-pub(crate) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Saved), Failure> {
+pub(crate) fn read_state(
+    config: &Config,
+    key: &str,
+) -> Result<(StateFiles, SavedEntries), CommandFailure> {
     let state = SavedState::read(config).map_err(|error| (Exit::State, error.to_string()))?;
     state.require(key)?;
     let files = state.files;
@@ -105,7 +109,7 @@ pub(crate) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Save
     if let Some(error) = own.iter().find_map(|file| file.state.as_ref().err()) {
         return Err((Exit::State, error.to_string()));
     }
-    let mut saved = Saved::new();
+    let mut saved = SavedEntries::new();
     for entry in newest_feeds(own.usable()) {
         let (upstream, downstream) = (entry.upstream.clone(), entry.downstream.clone());
         saved.entry(TopicPlan { upstream, downstream }).or_default().insert(entry.partition, entry);
@@ -114,8 +118,8 @@ pub(crate) fn read_state(config: &Config, key: &str) -> Result<(StateFiles, Save
 }
 
 /// `None` if the source does not have the wanted topic.
-async fn verify_source(reader: &Reader<'_>, wanted: Option<&str>) -> Option<Verified> {
-    let Reader { config, source, clusters, .. } = *reader;
+async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Option<Verified> {
+    let SourceVerifier { config, source, clusters, .. } = *reader;
     let (files, saved) = match read_state(config, &source.key) {
         Ok(state) => state,
         Err((exit, why)) => return Some(Verified::refused(&source.key, exit, why)),
@@ -174,24 +178,26 @@ pub(crate) fn refusal_text(refusal: &topics::Refusal) -> String {
 pub(crate) async fn compare(
     config: &Config,
     source: &MirrorPlan,
-    clusters: &Clusters,
-    saved: Saved,
-    scope: Scope,
+    clusters: &MirrorClusters,
+    saved: SavedEntries,
+    scope: VerifyScope,
 ) -> Verified {
-    let reader = Reader { config, source, clusters, scope, bar: &ProgressBar::hidden() };
+    let reader = SourceVerifier { config, source, clusters, scope, bar: &ProgressBar::hidden() };
     let outcomes = compare_topics(&reader, &source.topics, saved).await;
     Verified { source: source.key.clone(), outcomes, problems: Vec::new(), refused_messages: 0 }
 }
 
 async fn compare_topics(
-    reader: &Reader<'_>,
+    reader: &SourceVerifier<'_>,
     topics: &[TopicPlan],
-    mut saved: Saved,
-) -> Vec<Outcome> {
-    let jobs: Vec<Job<'_>> = topics.iter().flat_map(|topic| Job::all(topic, &saved)).collect();
+    mut saved: SavedEntries,
+) -> Vec<VerifyOutcome> {
+    let jobs: Vec<VerifyJob<'_>> =
+        topics.iter().flat_map(|topic| VerifyJob::all(topic, &saved)).collect();
     let mut outcomes = reader.run(&jobs).await;
     for _ in 1..ROUNDS {
-        let is_wrong = |it: &Outcome| matches!(it.verdict.exit(), Exit::Findings | Exit::State);
+        let is_wrong =
+            |it: &VerifyOutcome| matches!(it.verdict.exit(), Exit::Findings | Exit::State);
         let has_wrong = outcomes.iter().any(is_wrong);
         let newer = has_wrong.then(|| read_state(reader.config, &reader.source.key));
         let Some(Ok((_, newer))) = newer else { break };
@@ -202,7 +208,7 @@ async fn compare_topics(
                 is_wrong(outcome)
                     && before.is_none_or(|it| (it.epoch, &it.deltas) != (now.epoch, &now.deltas))
             });
-            jobs.extend(changed.map(Job::Compare));
+            jobs.extend(changed.map(VerifyJob::Compare));
             changed.is_none()
         });
         if jobs.is_empty() {
@@ -215,6 +221,6 @@ async fn compare_topics(
     outcomes
 }
 
-fn entry_of<'a>(saved: &'a Saved, outcome: &Outcome) -> Option<&'a FeedState> {
+fn entry_of<'a>(saved: &'a SavedEntries, outcome: &VerifyOutcome) -> Option<&'a FeedState> {
     saved.get(&outcome.topic)?.get(&outcome.partition?)
 }

@@ -19,7 +19,7 @@ pub use crate::statefile::LsnGap;
 use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
-use crate::status::advice::{self, Advisor, Names};
+use crate::status::advice::{self, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
@@ -322,8 +322,8 @@ impl FeedSnapshot {
     }
 
     /// The values for the placeholders in this feed's advice.
-    pub(crate) fn names(&self) -> Names {
-        Names::of(&self.source)
+    pub(crate) fn names(&self) -> AdviceNames {
+        AdviceNames::of(&self.source)
             .with("topic", &self.upstream)
             .with("destination", &self.downstream)
             .with("partition", self.partition)
@@ -345,7 +345,7 @@ impl RoutedSnapshot {
                  <config> <source> --oldest <oldest>`",
             );
         }
-        advisor.fill(&template, &Names::of(&self.source).with_some("oldest", oldest))
+        advisor.fill(&template, &AdviceNames::of(&self.source).with_some("oldest", oldest))
     }
 }
 
@@ -356,7 +356,7 @@ impl SourceFinding {
     }
 
     /// The values for the placeholders in this finding's advice.
-    pub(crate) fn names(&self) -> Names {
-        Names::of(&self.source).with_some("topic", self.topic.as_ref())
+    pub(crate) fn names(&self) -> AdviceNames {
+        AdviceNames::of(&self.source).with_some("topic", self.topic.as_ref())
     }
 }

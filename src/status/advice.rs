@@ -8,11 +8,11 @@
 //! | SQL | starts with a keyword in capitals |
 //! | setting | `key = value`, followed by ` in [table]` |
 //!
-//! "; or " separates alternatives. A template names values as `<source>`. [`Names`] supplies those
-//! of one feed. The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and the
-//! [`STEPS`] that suit the daemon. A quoted value contains neither a backtick nor `<`, so a name
-//! can never become a step or a placeholder. A command that destroys data has no `--yes`.
-//! A reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
+//! "; or " separates alternatives. A template names values as `<source>`. [`AdviceNames`] supplies
+//! those of one feed. The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and
+//! the [`STEPS`] that suit the daemon. A quoted value contains neither a backtick nor `<`, so a
+//! name can never become a step or a placeholder. A command that destroys data has no `--yes`. A
+//! reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -80,22 +80,22 @@ pub(crate) fn template(condition: &Condition) -> String {
 
 /// The values for the placeholders of one source, feed or finding.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names(Vec<(&'static str, String)>);
+pub(crate) struct AdviceNames(Vec<(&'static str, String)>);
 
-impl Names {
+impl AdviceNames {
     /// Supplies `<source>`.
-    pub fn of(source: &str) -> Names {
-        Names::default().with("source", source)
+    pub fn of(source: &str) -> AdviceNames {
+        AdviceNames::default().with("source", source)
     }
 
     /// Adds a value, quoted for the shell.
-    pub fn with(mut self, name: &'static str, value: impl ToString) -> Names {
+    pub fn with(mut self, name: &'static str, value: impl ToString) -> AdviceNames {
         self.0.push((name, shell_word(&value.to_string())));
         self
     }
 
     /// Adds a value if it is known.
-    pub fn with_some(self, name: &'static str, value: Option<impl ToString>) -> Names {
+    pub fn with_some(self, name: &'static str, value: Option<impl ToString>) -> AdviceNames {
         value.into_iter().fold(self, |names, value| names.with(name, value))
     }
 
@@ -131,7 +131,7 @@ pub(crate) struct Advisor {
     /// The sources that the group shares.
     shared: BTreeSet<String>,
     /// What the configuration says about each routed source.
-    sources: BTreeMap<String, (Names, Remedies)>,
+    sources: BTreeMap<String, (AdviceNames, Remedies)>,
 }
 
 impl Advisor {
@@ -184,7 +184,7 @@ impl Advisor {
     }
 
     /// The advice as an operator reads it.
-    pub fn fill(&self, template: &str, names: &Names) -> String {
+    pub fn fill(&self, template: &str, names: &AdviceNames) -> String {
         if !template.contains('<') && !self.is_translated {
             return template.to_owned();
         }
@@ -214,11 +214,11 @@ impl Advisor {
 }
 
 /// `<slot>` and `<role>` for SQL, and `<default>`, a destination, for a setting.
-fn configured(plan: &RoutedPlan) -> Names {
+fn configured(plan: &RoutedPlan) -> AdviceNames {
     let key = &*plan.delivery.key;
     let default = plan.delivery.routing.default.as_ref();
     let (stream, topic) = default.map_or((key, key), |to| (&*to.stream, &*to.topic));
-    let mut names = Names(vec![("default", remedies::destination(stream, topic))]);
+    let mut names = AdviceNames(vec![("default", remedies::destination(stream, topic))]);
     if let Some(postgres) = plan.postgres() {
         names.0.push(("role", sql_name(&postgres.user)));
     }
@@ -309,7 +309,8 @@ mod tests {
             ("it's $HOME", r"'it'\''s $HOME'"),
             ("`id`<config>\n", r"$'\x60id\x60\x3cconfig\x3e\x0a'"),
         ] {
-            let text = Names::of("s").with("topic", topic).fill("<source> <topic> <other> 1 < 2");
+            let text =
+                AdviceNames::of("s").with("topic", topic).fill("<source> <topic> <other> 1 < 2");
             assert_eq!(text, format!("s {word} <other> 1 < 2"));
         }
     }
@@ -332,7 +333,7 @@ mod tests {
     fn a_restart_goes_through_the_admin_interface_if_that_accepts_commands() {
         let advice = |has_admin, template| {
             Advisor { config: Some("/etc/a b.toml".into()), has_admin, ..Advisor::default() }
-                .fill(template, &Names::of("shop"))
+                .fill(template, &AdviceNames::of("shop"))
         };
         assert_eq!(
             advice(false, "<restart>"),
@@ -359,7 +360,7 @@ mod tests {
 
         let advisor = Advisor { has_admin: true, ..Advisor::default() };
         let names = ["source", "topic", "partition", "position", "position+1"];
-        let names = Names(names.map(|name| (name, name.to_uppercase())).into());
+        let names = AdviceNames(names.map(|name| (name, name.to_uppercase())).into());
         let describe = |(reason, cause): &(Reason, &str)| {
             let advice = (advisor.expand(reason.advice, ""))
                 .replace(RELOAD, "reload")

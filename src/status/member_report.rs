@@ -31,7 +31,7 @@ const SEVERITY: [Status; 6] = [
 pub(crate) struct MemberReport {
     /// When it was made, in Unix microseconds by the member's clock.
     pub made_at: u64,
-    pub sources: BTreeMap<String, Part>,
+    pub sources: BTreeMap<String, MemberPart>,
     /// Since the member's previous report, a caller has asked it for lags no older than this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_lag_age_ms: Option<u64>,
@@ -40,7 +40,7 @@ pub(crate) struct MemberReport {
 /// One member's part of a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Part {
+pub(crate) struct MemberPart {
     /// The [`MemberStatus::units_digest`] of the units that it is about.
     pub units_digest: Option<u64>,
     pub is_paused: bool,
@@ -87,7 +87,7 @@ pub(crate) fn condition_with(object: &Value, more: &[&str]) -> Value {
 pub(crate) fn combine(
     group: &GroupStatus,
     source: &str,
-    own: Option<&Part>,
+    own: Option<&MemberPart>,
     now: UnixMicros,
 ) -> Option<Value> {
     let members = Members::of(group, source, own)?;
@@ -151,23 +151,28 @@ fn readiness(reports: &[&Value], is_complete: bool) -> Value {
 #[derive(Default)]
 struct Members<'a> {
     /// The parts that are about the units which their members own now.
-    owners: Vec<(&'a MemberStatus, &'a Part)>,
+    owners: Vec<(&'a MemberStatus, &'a MemberPart)>,
     /// Those of the other members without units.
-    idle: Vec<(&'a MemberStatus, &'a Part)>,
+    idle: Vec<(&'a MemberStatus, &'a MemberPart)>,
     /// The names of the owners that have yet to report.
     awaited: Vec<&'a str>,
     unowned: u64,
 }
 
 impl<'a> Members<'a> {
-    fn of(group: &'a GroupStatus, source: &str, own: Option<&'a Part>) -> Option<Members<'a>> {
+    fn of(
+        group: &'a GroupStatus,
+        source: &str,
+        own: Option<&'a MemberPart>,
+    ) -> Option<Members<'a>> {
         let (mut members, is_paused) = (Members::default(), group.paused.contains(source));
         let has_owners = group.owners(source).next().is_some();
         for member in &group.members {
             let reported = || group.reports.get(&member.id)?.sources.get(source);
             let part = if member.is_self { own } else { reported() };
             let digest = member.units_digest(source);
-            let is_current = |it: &&Part| it.units_digest == digest && (is_paused || !it.is_paused);
+            let is_current =
+                |it: &&MemberPart| it.units_digest == digest && (is_paused || !it.is_paused);
             match (digest, part) {
                 // It runs the source by itself, or the source has no units.
                 (_, Some(part)) if member.is_self && (digest.is_some() || !has_owners) => {
@@ -183,7 +188,7 @@ impl<'a> Members<'a> {
                 },
             }
         }
-        let units = |part: &Part| part.status["units"]["total"].as_u64();
+        let units = |part: &MemberPart| part.status["units"]["total"].as_u64();
         // A command that reads etcd knows the number of units only from the reports.
         let total = own.map_or_else(|| members.owners.iter().map(|it| units(it.1)).max()?, units);
         members.unowned = total.unwrap_or(0).saturating_sub(group.share(source).1 as u64);
@@ -214,7 +219,7 @@ impl<'a> Members<'a> {
             .flat_map(|(member, part)| listed(member, &part.status["findings"]))
             .filter(|it| is_fault(it) || notes.insert(note(it)))
             .collect();
-        for (member, Part { status, .. }) in &self.idle {
+        for (member, MemberPart { status, .. }) in &self.idle {
             if is_fault(status) || status["reason"] == reason::UNITS_GIVEN_UP.code {
                 let mut finding = condition_with(status, &[]);
                 (finding["topic"], finding["member"]) = (Value::Null, member.name.as_str().into());
@@ -250,7 +255,7 @@ fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// A lag of zero, and the time of any lag, need a figure for every unit.
-fn totals(parts: &[&Part], is_complete: bool) -> Value {
+fn totals(parts: &[&MemberPart], is_complete: bool) -> Value {
     let all = |name: &'static str| parts.iter().map(move |part| &part.status["totals"][name]);
     let floats = |name| all(name).filter_map(Value::as_f64);
     let is_known = |name| is_complete && !parts.is_empty() && all(name).all(Value::is_number);
@@ -297,7 +302,7 @@ mod tests {
 
     /// The source at member a, which has caught up. Member b has sent the golden report, whose lag
     /// of 7 was 2 s old, by a clock that is far ahead.
-    fn whole(change: impl FnOnce(&mut GroupStatus, &mut Part)) -> Option<Value> {
+    fn whole(change: impl FnOnce(&mut GroupStatus, &mut MemberPart)) -> Option<Value> {
         let report: MemberReport = serde_json::from_str(GOLDEN).unwrap();
         assert_eq!(serde_json::to_value(&report).unwrap(), GOLDEN.parse::<Value>().unwrap());
         let mut report = report.received(UnixMicros(60 * SECOND));
@@ -309,7 +314,7 @@ mod tests {
             "status": "Running", "reason": "", "units": {"total": 2},
             "totals": {"lag_messages": 0, "messages": 10},
         });
-        let own = Part { lag_as_of: Some(60 * SECOND), status, ..Part::default() };
+        let own = MemberPart { lag_as_of: Some(60 * SECOND), status, ..MemberPart::default() };
         combine(&group, "orders", Some(&own), UnixMicros(60 * SECOND))
     }
 
@@ -349,7 +354,7 @@ mod tests {
 
     #[test]
     fn units_that_no_current_report_covers_leave_the_lag_unknown() {
-        type Change = fn(&mut GroupStatus, &mut Part);
+        type Change = fn(&mut GroupStatus, &mut MemberPart);
         let changes: [(Change, &str); 3] = [
             (|group, _| group.members[1].owns[0].partitions = vec![2], "the report of b"),
             (|_, part| part.is_paused = true, "the report of b"),

@@ -13,7 +13,7 @@ const CAUSES_PER_SECOND: u32 = 256;
 
 /// What happened to a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Outcome {
+pub(crate) enum MessageOutcome {
     /// It was accepted or seen upstream, and can no longer be delivered.
     Lost,
     /// Its sender got an error.
@@ -27,33 +27,33 @@ pub(crate) enum Outcome {
     Unmatched,
 }
 
-impl Outcome {
-    pub const ALL: [Outcome; 6] = [
-        Outcome::Lost,
-        Outcome::Refused,
-        Outcome::Dropped,
-        Outcome::DeadLettered,
-        Outcome::Unreadable,
-        Outcome::Unmatched,
+impl MessageOutcome {
+    pub const ALL: [MessageOutcome; 6] = [
+        MessageOutcome::Lost,
+        MessageOutcome::Refused,
+        MessageOutcome::Dropped,
+        MessageOutcome::DeadLettered,
+        MessageOutcome::Unreadable,
+        MessageOutcome::Unmatched,
     ];
 
     /// The label in status and metrics.
     pub fn as_str(self) -> &'static str {
         match self {
-            Outcome::Lost => "lost",
-            Outcome::Refused => "refused",
-            Outcome::Dropped => "dropped",
-            Outcome::DeadLettered => "dead_lettered",
-            Outcome::Unreadable => "unreadable",
-            Outcome::Unmatched => "unmatched",
+            MessageOutcome::Lost => "lost",
+            MessageOutcome::Refused => "refused",
+            MessageOutcome::Dropped => "dropped",
+            MessageOutcome::DeadLettered => "dead_lettered",
+            MessageOutcome::Unreadable => "unreadable",
+            MessageOutcome::Unmatched => "unmatched",
         }
     }
 }
 
 /// The messages with one outcome and one reason.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub outcome: Outcome,
+pub(crate) struct OutcomeCount {
+    pub outcome: MessageOutcome,
     pub reason: &'static str,
     /// A loss of unknown size and a refused request each count as one.
     pub count: u64,
@@ -64,17 +64,17 @@ pub(crate) struct Entry {
     formatted: u32,
 }
 
-impl Entry {
+impl OutcomeCount {
     /// A template of [`super::advice`], or empty if the cause says all that is known.
     pub fn advice(&self) -> &'static str {
         match (self.outcome, self.reason) {
             (_, "too_large") => "<raise-size-limit>",
-            (Outcome::DeadLettered, "unreadable") => "",
-            (Outcome::DeadLettered, _) => {
+            (MessageOutcome::DeadLettered, "unreadable") => "",
+            (MessageOutcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
                  replay --config <config> --source <source>`"
             }
-            (Outcome::Dropped, "unknown") => {
+            (MessageOutcome::Dropped, "unknown") => {
                 "to deliver further such messages, add their destination to allowlist in \
                  [sources.<source>.routing.admission], and <reload>"
             }
@@ -90,7 +90,7 @@ impl Entry {
 /// The entries of one source, worst outcome first. Reasons are literals, which bounds them (I5).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcomes {
-    entries: Vec<Entry>,
+    entries: Vec<OutcomeCount>,
     now: UnixMicros,
 }
 
@@ -108,7 +108,7 @@ impl Outcomes {
     /// Counts messages. `cause` may quote a sender, but no credential, secret path or payload.
     pub fn record(
         &mut self,
-        (outcome, reason): (Outcome, &'static str),
+        (outcome, reason): (MessageOutcome, &'static str),
         count: u64,
         cause: impl FnOnce() -> String,
     ) {
@@ -134,21 +134,21 @@ impl Outcomes {
         }
     }
 
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[OutcomeCount] {
         &self.entries
     }
 
-    pub fn count(&self, outcome: Outcome) -> u64 {
+    pub fn count(&self, outcome: MessageOutcome) -> u64 {
         let entries = self.entries.iter().filter(|entry| entry.outcome == outcome);
         entries.map(|entry| entry.count).fold(0, u64::saturating_add)
     }
 
-    fn entry(&mut self, outcome: Outcome, reason: &'static str) -> &mut Entry {
+    fn entry(&mut self, outcome: MessageOutcome, reason: &'static str) -> &mut OutcomeCount {
         let found =
             self.entries.binary_search_by_key(&(outcome, reason), |it| (it.outcome, it.reason));
         let index = found.unwrap_or_else(|index| {
             let (count, last_cause, last_at, formatted) = Default::default();
-            let entry = Entry { outcome, reason, count, last_cause, last_at, formatted };
+            let entry = OutcomeCount { outcome, reason, count, last_cause, last_at, formatted };
             self.entries.insert(index, entry);
             index
         });
@@ -168,7 +168,7 @@ pub(crate) fn printable(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const DROPPED: (Outcome, &str) = (Outcome::Dropped, "denylist");
+    const DROPPED: (MessageOutcome, &str) = (MessageOutcome::Dropped, "denylist");
 
     #[test]
     fn a_cause_is_one_bounded_printable_line() {
@@ -187,7 +187,7 @@ mod tests {
         outcomes.record(DROPPED, 2, || "later".into());
         let mut earlier = Outcomes::default();
         earlier.record(DROPPED, 5, || "earlier".into());
-        earlier.record((Outcome::Lost, "gap"), 7, || "gone".into());
+        earlier.record((MessageOutcome::Lost, "gap"), 7, || "gone".into());
         outcomes.merge(earlier);
         let shown: Vec<_> =
             outcomes.entries().iter().map(|it| (it.count, &*it.last_cause)).collect();

@@ -25,29 +25,29 @@ pub(crate) mod kind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Concern {
+pub(crate) struct CutoverConcern {
     pub kind: &'static str,
     /// What was seen, and what to do. Values that change between checks are in parentheses.
     pub detail: String,
 }
 
-impl Concern {
+impl CutoverConcern {
     fn subject(&self) -> (&str, Option<&str>) {
         (self.kind, self.detail.split(" (").next())
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Readiness {
+pub(crate) struct CutoverReadiness {
     /// What would make a client lose messages, skip them, or see the wrong ones.
-    pub obstacles: Vec<Concern>,
-    pub warnings: Vec<Concern>,
+    pub obstacles: Vec<CutoverConcern>,
+    pub warnings: Vec<CutoverConcern>,
 }
 
-impl Readiness {
+impl CutoverReadiness {
     pub fn add(&mut self, is_obstacle: bool, kind: &'static str, detail: String) {
         let list = if is_obstacle { &mut self.obstacles } else { &mut self.warnings };
-        list.push(Concern { kind, detail });
+        list.push(CutoverConcern { kind, detail });
     }
 
     pub fn obstacle(&mut self, kind: &'static str, detail: String) {
@@ -58,32 +58,32 @@ impl Readiness {
         self.add(false, kind, detail);
     }
 
-    pub fn extend(&mut self, other: Readiness) {
+    pub fn extend(&mut self, other: CutoverReadiness) {
         self.obstacles.extend(other.obstacles);
         self.warnings.extend(other.warnings);
     }
 
     /// Each entry, with whether it is an obstacle.
-    pub fn entries(&self) -> impl Iterator<Item = (bool, &Concern)> {
+    pub fn entries(&self) -> impl Iterator<Item = (bool, &CutoverConcern)> {
         let obstacles = self.obstacles.iter().map(|it| (true, it));
         obstacles.chain(self.warnings.iter().map(|it| (false, it)))
     }
 
     /// Keeps the first entries of each kind, and counts the others.
-    fn shortened(self) -> Readiness {
-        let shorten = |mut list: Vec<Concern>| {
+    fn shortened(self) -> CutoverReadiness {
+        let shorten = |mut list: Vec<CutoverConcern>| {
             list.sort_by_key(|it| it.kind);
             let mut short = Vec::new();
             for same in list.chunk_by(|a, b| a.kind == b.kind) {
                 short.extend(same.iter().take(MOST_NAMED).cloned());
                 if let more @ 1.. = same.len().saturating_sub(MOST_NAMED) {
                     let detail = format!("and more ({more}), which `tidegate plan --all` lists");
-                    short.push(Concern { kind: same[0].kind, detail });
+                    short.push(CutoverConcern { kind: same[0].kind, detail });
                 }
             }
             short
         };
-        Readiness { obstacles: shorten(self.obstacles), warnings: shorten(self.warnings) }
+        CutoverReadiness { obstacles: shorten(self.obstacles), warnings: shorten(self.warnings) }
     }
 }
 
@@ -99,32 +99,40 @@ pub(crate) fn list(names: &[String], separator: &str) -> String {
 /// The result of a check that the daemon repeats. It outlasts the loss of a cluster, when it is
 /// all that an operator can still learn.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Checked {
+pub(crate) struct RepeatedCheck {
     /// When the last complete check ended, in microseconds since the Unix epoch.
     pub at: Option<u64>,
-    complete: Readiness,
+    complete: CutoverReadiness,
     /// What a later check has found before it failed.
-    partial: Readiness,
+    partial: CutoverReadiness,
 }
 
-impl Checked {
+impl RepeatedCheck {
     /// `completed_at` is `None` if the check could not read everything. Returns the entries that
     /// were not reported before.
-    pub fn update(&mut self, found: Readiness, completed_at: Option<u64>) -> Vec<Concern> {
+    pub fn update(
+        &mut self,
+        found: CutoverReadiness,
+        completed_at: Option<u64>,
+    ) -> Vec<CutoverConcern> {
         let (found, before) = (found.shortened(), self.report());
-        let is_new =
-            |it: &&Concern| before.entries().all(|(_, known)| known.subject() != it.subject());
+        let is_new = |it: &&CutoverConcern| {
+            before.entries().all(|(_, known)| known.subject() != it.subject())
+        };
         let new = found.entries().map(|(_, it)| it).filter(is_new).cloned().collect();
         match completed_at {
-            Some(_) => *self = Checked { at: completed_at, complete: found, ..Checked::default() },
+            Some(_) => {
+                *self =
+                    RepeatedCheck { at: completed_at, complete: found, ..RepeatedCheck::default() }
+            }
             None => self.partial = found,
         }
         new
     }
 
-    pub fn report(&self) -> Readiness {
+    pub fn report(&self) -> CutoverReadiness {
         let mut report = self.partial.clone();
-        for (is_obstacle, Concern { kind, detail }) in self.complete.entries() {
+        for (is_obstacle, CutoverConcern { kind, detail }) in self.complete.entries() {
             if self.partial.entries().all(|(_, newer)| newer.kind != *kind) {
                 report.add(is_obstacle, kind, detail.clone());
             }
@@ -138,7 +146,7 @@ impl Checked {
 pub(crate) struct ReadinessStatus {
     /// The time of the oldest part of the report. `None` until every check has been complete once.
     pub checked_at: Option<u64>,
-    pub report: Readiness,
+    pub report: CutoverReadiness,
 }
 
 #[cfg(test)]
@@ -147,7 +155,8 @@ mod tests {
 
     #[test]
     fn a_failed_check_keeps_what_the_last_complete_one_found() {
-        let (mut checked, mut found, mut failed) = <(Checked, Readiness, Readiness)>::default();
+        let (mut checked, mut found, mut failed) =
+            <(RepeatedCheck, CutoverReadiness, CutoverReadiness)>::default();
         (0..25).for_each(|number| found.obstacle(kind::GROUP_AHEAD, format!("group {number}")));
         failed.obstacle(kind::OFFSETS, "unreachable".into());
         assert_eq!(checked.update(found.clone(), Some(6)).len(), 21);
@@ -156,7 +165,7 @@ mod tests {
         let obstacles = checked.report().obstacles;
         assert_eq!((checked.at, obstacles.len(), obstacles[0].kind), (Some(7), 22, kind::OFFSETS));
         assert!(obstacles[21].detail.starts_with("and more (5)"));
-        checked.update(Readiness::default(), Some(8));
-        assert_eq!(checked.report(), Readiness::default());
+        checked.update(CutoverReadiness::default(), Some(8));
+        assert_eq!(checked.report(), CutoverReadiness::default());
     }
 }

@@ -19,8 +19,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
-use self::archive::{MAGIC_BYTES, Stream};
-use self::candidates::{Candidate, Candidates};
+use self::archive::{DecodedStream, MAGIC_BYTES};
+use self::candidates::{CandidateFile, Candidates};
 use super::Port;
 use crate::config::FilePlan;
 use crate::ingest::file::io::{
@@ -58,7 +58,7 @@ impl OpenFiles {
 pub(super) fn start(plan: Arc<FilePlan>, files: OpenFiles, port: Port) -> io::Result<WorkerHandle> {
     let (sender, requests) = crossbeam_channel::unbounded();
     let thread = std::thread::Builder::new().name("tidegate-file".to_owned());
-    thread.spawn(move || serve(Reader::new(plan), &files, &requests, &port))?;
+    thread.spawn(move || serve(FileReader::new(plan), &files, &requests, &port))?;
     Ok(Box::new(move |request| {
         if let WorkerRequest::File(request) = request {
             sender.send(request).expect("the thread runs while the handle exists");
@@ -66,7 +66,7 @@ pub(super) fn start(plan: Arc<FilePlan>, files: OpenFiles, port: Port) -> io::Re
     }))
 }
 
-fn serve(mut reader: Reader, files: &OpenFiles, requests: &Receiver<FileRequest>, port: &Port) {
+fn serve(mut reader: FileReader, files: &OpenFiles, requests: &Receiver<FileRequest>, port: &Port) {
     reader.open = files.lock().clone();
     for request in requests {
         let event = reader.handle(request);
@@ -85,40 +85,40 @@ fn serve(mut reader: Reader, files: &OpenFiles, requests: &Receiver<FileRequest>
 }
 
 /// A file of the last listing. It is not read again while it is unchanged.
-struct Listed {
-    candidate: Candidate,
+struct ListedFile {
+    candidate: CandidateFile,
     /// A read has shown a change for which the time stamps were too coarse.
     is_stale: bool,
     found: Found,
 }
 
 /// The files of one source.
-pub(crate) struct Reader {
+pub(crate) struct FileReader {
     plan: Arc<FilePlan>,
     /// Half of the process's limit, which leaves the rest to sockets and state files.
     max_open: usize,
     open: HashMap<Inode, Arc<File>>,
     /// The files that the present scan keeps open.
     kept: HashSet<Inode>,
-    listed: HashMap<Inode, Listed>,
+    listed: HashMap<Inode, ListedFile>,
     /// The archive that was read last.
-    stream: Option<(Inode, Stream)>,
+    stream: Option<(Inode, DecodedStream)>,
     /// Bytes that the present scan has decoded to measure archives.
     measured: u64,
 }
 
-impl Drop for Reader {
+impl Drop for FileReader {
     fn drop(&mut self) {
         READERS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Reader {
-    pub fn new(plan: Arc<FilePlan>) -> Reader {
+impl FileReader {
+    pub fn new(plan: Arc<FilePlan>) -> FileReader {
         READERS.fetch_add(1, Ordering::Relaxed);
         let max_open = usize::try_from(raise_open_files().unwrap_or(0) / 2).unwrap_or(usize::MAX);
         let (open, kept, listed) = Default::default();
-        Reader { plan, max_open, open, kept, listed, stream: None, measured: 0 }
+        FileReader { plan, max_open, open, kept, listed, stream: None, measured: 0 }
     }
 
     pub fn handle(&mut self, request: FileRequest) -> FileEvent {
@@ -143,7 +143,7 @@ impl Reader {
         }
         let mut stream = match self.stream.take() {
             Some((last, stream)) if last == inode && stream.reaches(at, len) => stream,
-            _ => Stream::open(file)?.ok_or(io::ErrorKind::InvalidData)?,
+            _ => DecodedStream::open(file)?.ok_or(io::ErrorKind::InvalidData)?,
         };
         buffer.clear();
         let history = self.plan.max_record_bytes() as usize + HISTORY_BYTES;
@@ -160,13 +160,13 @@ impl Reader {
         let (plan, mut seen) = (self.plan.clone(), HashSet::new());
         let mut candidates = Candidates::new(scan);
         let has_extension =
-            |it: &Candidate| rotation::unpacked(rotation::file_name(&it.path)).is_some();
+            |it: &CandidateFile| rotation::unpacked(rotation::file_name(&it.path)).is_some();
         let (archives, plain): (Vec<_>, Vec<_>) =
             candidates.matched(&plan).into_iter().partition(has_extension);
         let mut logs = Logs::default();
         for candidate in plain {
             let name = Arc::<Path>::from(&*candidate.path);
-            let candidate = Candidate { decodes: false, ..candidate };
+            let candidate = CandidateFile { decodes: false, ..candidate };
             if let Some(found) = self.list(candidate, scan, true, &mut seen, &mut listing) {
                 logs.add(&found.path, &name, false);
                 found.name = Some(name);
@@ -218,7 +218,7 @@ impl Reader {
     /// `is_due` is set.
     fn list<'a>(
         &mut self,
-        candidate: Candidate,
+        candidate: CandidateFile,
         scan: &Scan,
         is_due: bool,
         seen: &mut HashSet<Inode>,
@@ -251,7 +251,7 @@ impl Reader {
             let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
             match file.metadata() {
                 Ok(metadata) => {
-                    let candidate = Candidate { path, metadata, decodes: true };
+                    let candidate = CandidateFile { path, metadata, decodes: true };
                     self.list(candidate, scan, true, seen, listing);
                 }
                 Err(error) => listing.skipped.push(unreadable(&path, Some(inode), &error)),
@@ -260,12 +260,13 @@ impl Reader {
     }
 
     /// The file that a path led to, without its names. It stays open if it is to be kept.
-    fn describe(&mut self, candidate: Candidate, scan: &Scan) -> io::Result<Found> {
-        let Candidate { path, metadata, decodes } = &candidate;
+    fn describe(&mut self, candidate: CandidateFile, scan: &Scan) -> io::Result<Found> {
+        let CandidateFile { path, metadata, decodes } = &candidate;
         let inode = inode_of(metadata);
         let is_kept = self.kept.contains(&inode);
         let stamp = |it: &Metadata| (it.ctime(), it.ctime_nsec(), it.len(), it.nlink());
-        if let Some(Listed { candidate: last, is_stale: false, found }) = self.listed.get(&inode)
+        if let Some(ListedFile { candidate: last, is_stale: false, found }) =
+            self.listed.get(&inode)
             && (stamp(&last.metadata), last.decodes) == (stamp(metadata), *decodes)
             && (last.path.as_os_str(), found.is_open) == (path.as_os_str(), is_kept)
             && !(scan.find_ends || is_kept && found.packing == Packing::Unmeasured)
@@ -309,13 +310,13 @@ impl Reader {
         }
         let finds_end = scan.find_ends && !found.is_archive();
         let end = if finds_end { last_line_end(&file, size)? } else { Position::default() };
-        self.listed.insert(inode, Listed { candidate, is_stale: false, found: found.clone() });
+        self.listed.insert(inode, ListedFile { candidate, is_stale: false, found: found.clone() });
         Ok(Found { end, ..found })
     }
 
     /// If the file of `len` bytes is an archive, describes its content in place of its bytes.
     fn unpack(&mut self, file: &Arc<File>, len: u64, found: &mut Found) -> io::Result<()> {
-        if let Some(Listed { candidate, found: last, .. }) = self.listed.get(&found.inode)
+        if let Some(ListedFile { candidate, found: last, .. }) = self.listed.get(&found.inode)
             && (candidate.metadata.len(), last.modified) == (len, found.modified)
             && (last.created == found.created)
             && (matches!(last.packing, Packing::Whole | Packing::Partial)
@@ -324,7 +325,7 @@ impl Reader {
             (found.head, found.size, found.packing) = (last.head.clone(), last.size, last.packing);
             return Ok(());
         }
-        let Some(mut stream) = Stream::open(file)? else {
+        let Some(mut stream) = DecodedStream::open(file)? else {
             let has_extension = rotation::unpacked(rotation::file_name(&found.path)).is_some();
             if has_extension && found.head.len() < MAGIC_BYTES {
                 (found.head, found.size, found.packing) = (Bytes::new(), 0, Packing::Partial);
@@ -346,7 +347,7 @@ impl Reader {
 
     /// `None` if a file cannot be read.
     fn differs(&mut self, pair: &Comparison) -> Option<bool> {
-        let Listed { found, .. } = self.listed.get(&pair.copy)?;
+        let ListedFile { found, .. } = self.listed.get(&pair.copy)?;
         let start = found.size.saturating_sub(HEAD_BYTES as u64);
         let mut read = |inode, at, len| Some(self.read(inode, at, len, Vec::new()).ok()?.bytes);
         let last = read(pair.copy, start, HEAD_BYTES)?;

@@ -27,18 +27,18 @@ const CAPACITY: usize = 4;
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 
 /// A request, or `None` to end the thread.
-type Job = Option<LinkRequest>;
+type LinkJob = Option<LinkRequest>;
 
 /// Ends the thread when it is dropped.
-struct Handle(ChannelSender<Job>);
+struct LinkThread(ChannelSender<LinkJob>);
 
-impl Handle {
-    fn send(&self, job: Job) {
+impl LinkThread {
+    fn send(&self, job: LinkJob) {
         assert!(self.0.send(job).is_ok(), "the thread runs while the handle exists");
     }
 }
 
-impl Drop for Handle {
+impl Drop for LinkThread {
     fn drop(&mut self) {
         // The thread is gone already if it has panicked.
         let _ = self.0.send(None);
@@ -67,7 +67,7 @@ pub(super) fn start(
         let _ = started.try_send(served);
     })?;
     outcome.recv().map_err(io::Error::other)??;
-    let handle = Handle(sender);
+    let handle = LinkThread(sender);
     Ok(Box::new(move |request| {
         if let WorkerRequest::Link(request) = request {
             handle.send(Some(*request));
@@ -75,7 +75,7 @@ pub(super) fn start(
     }))
 }
 
-async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<Job>, port: &Port) {
+async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<LinkJob>, port: &Port) {
     let mut unsent = None;
     loop {
         unsent = unsent.and_then(|event| port.send(event).err());

@@ -36,12 +36,12 @@ const RESEND_AFTER: Duration = Duration::from_millis(1);
 /// The most packets in one event, which bounds the memory that tiny ones take.
 const MAX_PACKETS: usize = 2048;
 
-type Failure = (Reason, String);
+type BrokerFailure = (Reason, String);
 /// The most packets to read, and how long the broker may be silent.
 type ReadLimits = (usize, Duration);
 
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+trait BrokerStream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> BrokerStream for S {}
 
 /// Starts the thread. It ends after the handle is dropped.
 pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle> {
@@ -57,7 +57,7 @@ pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle>
 }
 
 /// Connects, and disconnects after the broker's answer. Blocks.
-pub(crate) fn probe(plan: &MqttPlan) -> Result<(), Failure> {
+pub(crate) fn probe(plan: &MqttPlan) -> Result<(), BrokerFailure> {
     let runtime = runtime().map_err(|error| failed(plan, &error))?;
     let outcome = runtime.block_on(async {
         let mut stream = dial(plan).await?;
@@ -87,7 +87,7 @@ async fn serve(plan: Arc<MqttPlan>, mut requests: UnboundedReceiver<MqttRequest>
         match (request, &current) {
             (MqttRequest::Dial(id), _) => {
                 let (reads, writes) = (unbounded_channel(), unbounded_channel());
-                let connection = Connection { plan: plan.clone(), port: port.clone(), id };
+                let connection = BrokerConnection { plan: plan.clone(), port: port.clone(), id };
                 tokio::spawn(connection.run(reads.1, writes.1));
                 current = Some((reads.0, writes.0));
             }
@@ -106,13 +106,13 @@ fn silence(plan: &MqttPlan) -> Duration {
     Duration::from_secs(plan.keep_alive.into()).saturating_add(plan.timeout)
 }
 
-struct Connection {
+struct BrokerConnection {
     plan: Arc<MqttPlan>,
     port: Port,
     id: ConnectionId,
 }
 
-impl Connection {
+impl BrokerConnection {
     async fn run(
         self,
         reads: UnboundedReceiver<ReadLimits>,
@@ -138,7 +138,7 @@ impl Connection {
         &self,
         mut reader: impl AsyncRead + Unpin,
         mut reads: UnboundedReceiver<ReadLimits>,
-    ) -> Failure {
+    ) -> BrokerFailure {
         let mut decoder = Decoder::new(&self.plan);
         while let Some(limits) = reads.recv().await {
             match read(&self.plan, &mut reader, &mut decoder, limits).await {
@@ -155,7 +155,7 @@ impl Connection {
         &self,
         mut writer: impl AsyncWrite + Unpin,
         mut writes: UnboundedReceiver<Vec<Outgoing>>,
-    ) -> Failure {
+    ) -> BrokerFailure {
         while let Some(mut packets) = writes.recv().await {
             while let Ok(more) = writes.try_recv() {
                 packets.extend(more);
@@ -177,7 +177,7 @@ impl Connection {
 }
 
 /// Reads the certificates anew each time, so that renewed ones need no restart.
-async fn dial(plan: &MqttPlan) -> Result<Box<dyn Stream>, Failure> {
+async fn dial(plan: &MqttPlan) -> Result<Box<dyn BrokerStream>, BrokerFailure> {
     let socket = within(plan, plan.timeout, TcpStream::connect((&*plan.host, plan.port))).await?;
     socket.set_nodelay(true).map_err(|error| failed(plan, &error))?;
     let Some(tls) = &plan.tls else { return Ok(Box::new(socket)) };
@@ -195,7 +195,7 @@ async fn read(
     reader: &mut (impl AsyncRead + Unpin),
     decoder: &mut Decoder,
     (most, silence): ReadLimits,
-) -> Result<Vec<Incoming>, Failure> {
+) -> Result<Vec<Incoming>, BrokerFailure> {
     let malformed = |why| (UPSTREAM_PROTOCOL, format!("{} sends no MQTT: {why}", plan.address()));
     let mut packets = Vec::new();
     loop {
@@ -217,7 +217,7 @@ async fn write(
     plan: &MqttPlan,
     writer: &mut (impl AsyncWrite + Unpin),
     packets: Vec<Outgoing>,
-) -> Result<(), Failure> {
+) -> Result<(), BrokerFailure> {
     let mut bytes = BytesMut::new();
     for packet in packets {
         let invalid = |why| (UPSTREAM_PROTOCOL, format!("a packet cannot be encoded: {why}"));
@@ -233,14 +233,14 @@ async fn within<T>(
     plan: &MqttPlan,
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
-) -> Result<T, Failure> {
+) -> Result<T, BrokerFailure> {
     match timeout(limit, work).await {
         Ok(outcome) => outcome.map_err(|error| failed(plan, &error)),
         Err(_) => Err((BROKER_UNREACHABLE, format!("{} is silent for {limit:?}", plan.address()))),
     }
 }
 
-fn failed(plan: &MqttPlan, error: &io::Error) -> Failure {
+fn failed(plan: &MqttPlan, error: &io::Error) -> BrokerFailure {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
     let detail = match error.kind() {

@@ -28,7 +28,7 @@ const MAX_CA_FILE_BYTES: u64 = 4 << 20;
 pub(super) fn start(plan: Arc<PollerPlan>, port: Port) -> io::Result<WorkerHandle> {
     let (sender, queries) = crossbeam_channel::unbounded();
     let thread = std::thread::Builder::new().name("tidegate-poller".to_owned());
-    thread.spawn(move || serve(Client::new(plan), &queries, &port))?;
+    thread.spawn(move || serve(PollerClient::new(plan), &queries, &port))?;
     Ok(Box::new(move |request| {
         if let WorkerRequest::Poller(query) = request {
             sender.send(query).expect("the thread runs while the handle exists");
@@ -36,7 +36,7 @@ pub(super) fn start(plan: Arc<PollerPlan>, port: Port) -> io::Result<WorkerHandl
     }))
 }
 
-fn serve(mut client: Client, queries: &Receiver<Query>, port: &Port) {
+fn serve(mut client: PollerClient, queries: &Receiver<Query>, port: &Port) {
     for query in queries {
         let mut event = WorkerEvent::Poller(client.fetch(&query));
         while let Err(returned) = port.send(event) {
@@ -50,15 +50,15 @@ fn serve(mut client: Client, queries: &Receiver<Query>, port: &Port) {
 }
 
 /// The connection to one server.
-pub(crate) struct Client {
+pub(crate) struct PollerClient {
     plan: Arc<PollerPlan>,
     /// Dropped after a failure, so that the next request reads `ca_file` again.
     agent: Option<Agent>,
 }
 
-impl Client {
-    pub fn new(plan: Arc<PollerPlan>) -> Client {
-        Client { plan, agent: None }
+impl PollerClient {
+    pub fn new(plan: Arc<PollerPlan>) -> PollerClient {
+        PollerClient { plan, agent: None }
     }
 
     pub fn fetch(&mut self, query: &Query) -> Answer {

@@ -17,14 +17,15 @@ use serde_json::{Value, json};
 
 use self::host::HostSampler;
 pub(crate) use self::report::RuntimeApi;
-use super::routes::{Shared, answer, json, send_command};
+pub(super) use self::report::encode_metrics;
+use super::routes::{HandlerState, answer, json, send_command};
 use crate::shard::admin_command::Action;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<HandlerState>>;
 
 /// Who may make a request when `iggy_api` is set. The bearer token opens every route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum ApiAccess {
     Public,
     /// A route of the runtime: if there is an `api_key`, it is needed, also on loopback.
     NeedsKey,
@@ -34,22 +35,22 @@ pub(super) enum Access {
     IgnoresKey,
 }
 
-impl Access {
-    pub fn of(method: &Method, path: &str) -> Access {
+impl ApiAccess {
+    pub fn of(method: &Method, path: &str) -> ApiAccess {
         let reads = matches!(*method, Method::GET | Method::HEAD);
         match path.split('/').skip(1).collect::<Vec<_>>()[..] {
-            ["" | "health"] if reads => Access::Public,
-            ["sources" | "sinks" | "stats"] | ["sources", _] if reads => Access::NeedsKey,
-            ["sources", _, "configs" | "transforms", ..] => Access::NeedsKey,
-            ["sources", _, "restart"] => Access::TakesKey,
-            _ if reads => Access::TakesKey,
-            _ => Access::IgnoresKey,
+            ["" | "health"] if reads => ApiAccess::Public,
+            ["sources" | "sinks" | "stats"] | ["sources", _] if reads => ApiAccess::NeedsKey,
+            ["sources", _, "configs" | "transforms", ..] => ApiAccess::NeedsKey,
+            ["sources", _, "restart"] => ApiAccess::TakesKey,
+            _ if reads => ApiAccess::TakesKey,
+            _ => ApiAccess::IgnoresKey,
         }
     }
 }
 
 /// Whether the header `api-key` holds the configured key.
-pub(super) fn has_key(shared: &Shared, headers: &HeaderMap) -> bool {
+pub(super) fn has_key(shared: &HandlerState, headers: &HeaderMap) -> bool {
     let key = shared.runtime.as_ref().and_then(|api| api.key.as_ref());
     let shown = headers.get("api-key").and_then(|value| str::from_utf8(value.as_bytes()).ok());
     key.zip(shown).is_some_and(|(key, shown)| key.matches(shown))
@@ -60,16 +61,16 @@ pub(super) fn unauthorized() -> Response {
     error(StatusCode::UNAUTHORIZED, "unauthorized", reason)
 }
 
-pub(super) fn routes() -> Router<Arc<Shared>> {
+pub(super) fn routes() -> Router<Arc<HandlerState>> {
     let sampler = Arc::new(Mutex::new(HostSampler::new()));
     let stats = move |State(shared): Api| {
         let usage = sampler.lock().unwrap_or_else(PoisonError::into_inner).sample();
-        let stats = report::stats(&shared.board.overview(), shared.board.now(), usage);
+        let stats = report::stats(&shared.cache.overview(), shared.cache.now(), usage);
         std::future::ready(json(StatusCode::OK, &stats))
     };
     let banner = async || answer(StatusCode::OK, "text/plain", "Connector Runtime API".into());
     let health = async || json(StatusCode::OK, &json!({ "status": "healthy" }));
-    let only = |route: MethodRouter<Arc<Shared>>| route.fallback(read_only);
+    let only = |route: MethodRouter<Arc<HandlerState>>| route.fallback(read_only);
     Router::new()
         .route("/", only(get(banner)))
         .route("/health", only(get(health)))
@@ -83,19 +84,19 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
 }
 
 async fn sources(State(shared): Api) -> Response {
-    let view = shared.board.overview();
+    let view = shared.cache.overview();
     json(StatusCode::OK, &report::connectors(&view).map(|it| it.info()).collect::<Vec<_>>())
 }
 
 async fn source(State(shared): Api, Path(key): Path<String>) -> Response {
-    let view = shared.board.overview();
+    let view = shared.cache.overview();
     let found = report::connectors(&view).find(|it| it.key() == key);
     found.map_or_else(|| not_found(&key), |it| json(StatusCode::OK, &it.details()))
 }
 
 /// Restarts the source that has `key` in Iggy.
-pub(super) async fn restart(shared: &Shared, key: &str) -> Response {
-    let view = shared.board.overview();
+pub(super) async fn restart(shared: &HandlerState, key: &str) -> Response {
+    let view = shared.cache.overview();
     let found = report::connectors(&view).find(|it| it.key() == key);
     let Some(source) = found.map(|it| it.source.info.key.clone()) else { return not_found(key) };
     match send_command(shared, &source, Action::Restart).await {

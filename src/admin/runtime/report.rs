@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::host::HostUsage;
-use crate::admin::metric_writer::{Family, Out};
+use crate::admin::metric_writer::{CounterFamily, MetricWriter};
 use crate::admin::overview::{Overview, SourceOverview};
 use crate::admin::routed_metrics::buckets;
 use crate::batch::{SourceKey, TopicName};
@@ -49,7 +49,7 @@ impl RuntimeApi {
     }
 }
 
-pub(super) struct Connector<'v> {
+pub(super) struct RuntimeConnector<'v> {
     /// Its place in the list, from 1.
     id: usize,
     identity: &'v IggyConnector,
@@ -58,14 +58,14 @@ pub(super) struct Connector<'v> {
 }
 
 /// Every configured source; none without `iggy_api`.
-pub(super) fn connectors(view: &Overview) -> impl Iterator<Item = Connector<'_>> {
+pub(super) fn connectors(view: &Overview) -> impl Iterator<Item = RuntimeConnector<'_>> {
     view.sources.iter().enumerate().filter_map(move |(index, source)| {
         let (identity, topics) = view.info.runtime.as_ref()?.sources.get(&source.info.key)?;
-        Some(Connector { id: index + 1, identity, topics, source })
+        Some(RuntimeConnector { id: index + 1, identity, topics, source })
     })
 }
 
-impl<'v> Connector<'v> {
+impl<'v> RuntimeConnector<'v> {
     pub fn key(&self) -> &'v str {
         &self.identity.key
     }
@@ -142,7 +142,7 @@ impl<'v> Connector<'v> {
 /// `/stats`.
 pub(super) fn stats(view: &Overview, now: Now, usage: HostUsage) -> Value {
     let daemon = &view.info;
-    let row = |it: Connector<'_>| {
+    let row = |it: RuntimeConnector<'_>| {
         json!({
             "key": it.key(), "name": it.identity.name, "connector_type": "source",
             "version": daemon.version, "status": it.status(), "enabled": true,
@@ -162,7 +162,7 @@ pub(super) fn stats(view: &Overview, now: Now, usage: HostUsage) -> Value {
         "run_time": now.wall.0.saturating_sub(daemon.started_at),
         "start_time": daemon.started_at,
         "sources_total": rows.len(),
-        "sources_running": connectors(view).filter(Connector::is_running).count(),
+        "sources_running": connectors(view).filter(RuntimeConnector::is_running).count(),
         "sinks_total": 0,
         "sinks_running": 0,
         "connectors": rows,
@@ -170,11 +170,11 @@ pub(super) fn stats(view: &Overview, now: Now, usage: HostUsage) -> Value {
 }
 
 /// Writes nothing without `iggy_api`.
-pub(in crate::admin) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Result {
+pub(in crate::admin) fn encode_metrics(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
     if view.info.runtime.is_none() {
         return Ok(());
     }
-    let all: Vec<Connector<'_>> = connectors(view).collect();
+    let all: Vec<RuntimeConnector<'_>> = connectors(view).collect();
     let running = all.iter().filter(|it| it.is_running()).count();
     for (name, help, count) in [
         ("iggy_connectors_sources_total", "Configured sources", all.len()),
@@ -184,14 +184,22 @@ pub(in crate::admin) fn encode(view: &Overview, out: &mut Out<'_>) -> fmt::Resul
     ] {
         out.plain_gauge(name, help, count as u64)?;
     }
-    let counters: [Family<Connector<'_>>; 4] = [
-        ("iggy_connector_messages_produced", "Messages sent or filtered", Connector::produced),
-        ("iggy_connector_messages_sent", "Messages acked by Iggy", Connector::sent),
-        ("iggy_connector_messages_filtered", "Messages dropped by routing", Connector::filtered),
-        ("iggy_connector_errors", "Failed operations", Connector::errors),
+    let counters: [CounterFamily<RuntimeConnector<'_>>; 4] = [
+        (
+            "iggy_connector_messages_produced",
+            "Messages sent or filtered",
+            RuntimeConnector::produced,
+        ),
+        ("iggy_connector_messages_sent", "Messages acked by Iggy", RuntimeConnector::sent),
+        (
+            "iggy_connector_messages_filtered",
+            "Messages dropped by routing",
+            RuntimeConnector::filtered,
+        ),
+        ("iggy_connector_errors", "Failed operations", RuntimeConnector::errors),
     ];
     // Before its first report a source would seem to start at zero and then to jump.
-    let has_reported = |it: &&Connector<'_>| {
+    let has_reported = |it: &&RuntimeConnector<'_>| {
         it.source.routed.is_some() || !it.source.feeds.is_empty() || it.errors() > 0
     };
     for (name, help, of) in counters {

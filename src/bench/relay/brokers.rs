@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 
-use super::certificate::Certificate;
-use super::link::{Far, Forwarder, Link, Site};
+use super::certificate::BenchCertificate;
+use super::link::{EmulatedLink, Far, Forwarder, Site};
 use super::payloads::Payloads;
-use crate::bench::client::{Client, Endpoint, send_request};
+use crate::bench::client::{BenchClient, ServerLogin, send_request};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::config::access::TlsPlan;
@@ -54,22 +54,22 @@ pub struct Upstream {
     payloads: Option<Payloads>,
     /// Records of each partition.
     records: Vec<u64>,
-    end: End,
+    end: BrokerPair,
     /// Delay added to the replies of loopback brokers.
     round_trip: Duration,
     /// Present if the loopback brokers serve TLS.
-    certificate: Option<Certificate>,
+    certificate: Option<BenchCertificate>,
     /// Dropped last, so that the brokers can close their connections.
-    link: Option<Arc<Link>>,
+    link: Option<Arc<EmulatedLink>>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "one per benchmark")]
-enum End {
+enum BrokerPair {
     Loopback(Server),
     /// With a link, the copier reaches `up` and `down` through the forwarders.
     Real {
-        up: Endpoint,
-        down: Endpoint,
+        up: ServerLogin,
+        down: ServerLogin,
         forwarders: Option<[Forwarder; 2]>,
     },
 }
@@ -87,9 +87,9 @@ enum DestinationEnd {
     Loopback(Server),
     /// The copier dials `dialled`, which differs from `endpoint` on a link.
     Real {
-        endpoint: Endpoint,
-        dialled: Endpoint,
-        client: Box<Client>,
+        endpoint: ServerLogin,
+        dialled: ServerLogin,
+        client: Box<BenchClient>,
         stream: String,
     },
 }
@@ -108,7 +108,7 @@ impl Upstream {
     /// Starts a broker, or connects to the servers, and creates the topic.
     pub fn open(
         shape: Shape,
-        real: Option<(Endpoint, Endpoint)>,
+        real: Option<(ServerLogin, ServerLogin)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
         Upstream::open_on(Brokers::default(), shape, real, round_trip)
@@ -117,7 +117,7 @@ impl Upstream {
     pub(crate) fn open_on(
         brokers: Brokers,
         shape: Shape,
-        real: Option<(Endpoint, Endpoint)>,
+        real: Option<(ServerLogin, ServerLogin)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
         Upstream::open_across(None, brokers, shape, real, round_trip)
@@ -125,29 +125,29 @@ impl Upstream {
 
     /// The same with the servers at the sites of a link.
     pub(super) fn open_across(
-        link: Option<Arc<Link>>,
+        link: Option<Arc<EmulatedLink>>,
         brokers: Brokers,
         shape: Shape,
-        real: Option<(Endpoint, Endpoint)>,
+        real: Option<(ServerLogin, ServerLogin)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
         let stream = format!("tidegate-bench-{:08x}", fastrand::u32(..));
         let end = match real {
             Some((up, down)) => {
-                let forward = |link: &Link| {
+                let forward = |link: &EmulatedLink| {
                     let up = Forwarder::start(link.site(Far::Up), &up)?;
                     Ok([up, Forwarder::start(link.site(Far::Down), &down)?])
                 };
                 let forwarders = link.as_deref().map(forward).transpose();
                 let forwarders = forwarders.map_err(BenchError::machine("a forwarder"))?;
                 create(&up, &stream, Upstream::TOPIC, shape.partitions).map_err(server(&up))?;
-                End::Real { up, down, forwarders }
+                BrokerPair::Real { up, down, forwarders }
             }
             None => {
                 let site = link.as_ref().map(|link| link.site(Far::Up));
                 let broker = start(brokers, round_trip, site, false)?;
                 broker.control().create_topic(&stream, Upstream::TOPIC, shape.partitions);
-                End::Loopback(broker)
+                BrokerPair::Loopback(broker)
             }
         };
         let records = vec![0; shape.partitions as usize];
@@ -173,7 +173,7 @@ impl Upstream {
     /// Adds topics of the same shape to a broker in this process, until it has this many.
     pub(super) fn with_topics(mut self, topics: u32) -> Upstream {
         self.topics = topics;
-        if let End::Loopback(broker) = &self.end {
+        if let BrokerPair::Loopback(broker) = &self.end {
             for number in 1..topics {
                 let topic = numbered(Upstream::TOPIC, number);
                 broker.control().create_topic(&self.stream, &topic, self.shape.partitions);
@@ -190,9 +190,9 @@ impl Upstream {
 
     /// Makes the loopback brokers of both ends serve TLS, if `is_wanted`.
     pub(super) fn with_tls(mut self, is_wanted: bool) -> Result<Upstream, BenchError> {
-        if let (End::Loopback(broker), true) = (&self.end, is_wanted) {
+        if let (BrokerPair::Loopback(broker), true) = (&self.end, is_wanted) {
             let failed = BenchError::machine("a certificate");
-            let made = Certificate::generate().and_then(|it| it.install(broker).map(|()| it));
+            let made = BenchCertificate::generate().and_then(|it| it.install(broker).map(|()| it));
             self.certificate = Some(made.map_err(failed)?);
         }
         Ok(self)
@@ -228,10 +228,10 @@ impl Upstream {
             let total = wanted / width + u64::from(u64::from(partition) < wanted % width);
             let missing = total.saturating_sub(self.records[at]);
             match (&self.end, &mut self.payloads) {
-                (End::Loopback(broker), None) => {
+                (BrokerPair::Loopback(broker), None) => {
                     self.append(&broker.control(), partition, &payload, missing)?
                 }
-                (End::Loopback(broker), Some(payloads)) => {
+                (BrokerPair::Loopback(broker), Some(payloads)) => {
                     for _ in 0..missing {
                         let messages = payloads.next_record(self.shape.record, now());
                         broker.control().append(
@@ -242,10 +242,10 @@ impl Upstream {
                         )?;
                     }
                 }
-                (End::Real { up, .. }, payloads) => {
+                (BrokerPair::Real { up, .. }, payloads) => {
                     let client = match &mut client {
                         Some(client) => client,
-                        None => client.insert(Client::connect(up).map_err(server(up))?),
+                        None => client.insert(BenchClient::connect(up).map_err(server(up))?),
                     };
                     let sent = match payloads {
                         Some(payloads) => (0..missing).try_for_each(|_| {
@@ -269,27 +269,27 @@ impl Upstream {
 
     /// Whether it is a broker in this process.
     pub fn is_loopback(&self) -> bool {
-        matches!(self.end, End::Loopback(_))
+        matches!(self.end, BrokerPair::Loopback(_))
     }
 
     /// Address and credentials of the server.
-    pub fn endpoint(&self) -> Endpoint {
+    pub fn endpoint(&self) -> ServerLogin {
         match &self.end {
-            End::Loopback(broker) => {
-                Endpoint { tls: self.tls(), ..Endpoint::local(broker.address()) }
+            BrokerPair::Loopback(broker) => {
+                ServerLogin { tls: self.tls(), ..ServerLogin::local(broker.address()) }
             }
-            End::Real { forwarders: Some([up, _]), .. } => up.endpoint.clone(),
-            End::Real { up, .. } => up.clone(),
+            BrokerPair::Real { forwarders: Some([up, _]), .. } => up.endpoint.clone(),
+            BrokerPair::Real { up, .. } => up.clone(),
         }
     }
 
     /// The round trip of the link, or the delay of the built-in brokers' replies.
     pub(super) fn round_trip(&self) -> Duration {
-        let of_link = |link: &Link| Duration::from_millis(link.path.round_trip_millis);
+        let of_link = |link: &EmulatedLink| Duration::from_millis(link.path.round_trip_millis);
         self.link().map_or(self.round_trip, of_link)
     }
 
-    pub(super) fn link(&self) -> Option<&Link> {
+    pub(super) fn link(&self) -> Option<&EmulatedLink> {
         self.link.as_deref()
     }
 
@@ -313,14 +313,14 @@ impl Upstream {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
         let partitions = self.shape.partitions;
         let end = match &self.end {
-            End::Real { down, forwarders, .. } => {
+            BrokerPair::Real { down, forwarders, .. } => {
                 let client =
                     create(down, &self.stream, &topic, partitions).map_err(server(down))?;
                 let (endpoint, stream) = (down.clone(), self.stream.clone());
                 let dialled = forwarders.as_ref().map_or(down, |[_, it]| &it.endpoint).clone();
                 DestinationEnd::Real { endpoint, dialled, client: Box::new(client), stream }
             }
-            End::Loopback(_) => {
+            BrokerPair::Loopback(_) => {
                 let site = self.link().map(|link| link.site(Far::Down));
                 let broker = start(self.brokers, self.round_trip, site, true)?;
                 let installed = self.certificate.iter().try_for_each(|it| it.install(&broker));
@@ -358,7 +358,7 @@ impl Upstream {
 
     fn send(
         &self,
-        client: &mut Client,
+        client: &mut BenchClient,
         partition: u32,
         payload: &[u8],
         records: u64,
@@ -371,10 +371,11 @@ impl Upstream {
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        let End::Real { up, down, .. } = &self.end else { return };
+        let BrokerPair::Real { up, down, .. } = &self.end else { return };
         for endpoint in [up, down] {
             // A stream that cannot be deleted is recognizable by its name.
-            let _ = Client::connect(endpoint).and_then(|client| client.delete_stream(&self.stream));
+            let _ = BenchClient::connect(endpoint)
+                .and_then(|client| client.delete_stream(&self.stream));
         }
     }
 }
@@ -384,7 +385,7 @@ impl Drop for Destination {
     fn drop(&mut self) {
         let DestinationEnd::Real { endpoint, stream, .. } = &self.end else { return };
         // A topic that remains is deleted with its stream.
-        let _ = Client::connect(endpoint).and_then(|it| it.delete_topic(stream, &self.topic));
+        let _ = BenchClient::connect(endpoint).and_then(|it| it.delete_topic(stream, &self.topic));
     }
 }
 
@@ -395,10 +396,10 @@ impl Destination {
     }
 
     /// Address and credentials of the server.
-    pub fn endpoint(&self) -> Endpoint {
+    pub fn endpoint(&self) -> ServerLogin {
         match &self.end {
             DestinationEnd::Loopback(broker) => {
-                Endpoint { tls: self.tls.clone(), ..Endpoint::local(broker.address()) }
+                ServerLogin { tls: self.tls.clone(), ..ServerLogin::local(broker.address()) }
             }
             DestinationEnd::Real { dialled, .. } => dialled.clone(),
         }
@@ -473,8 +474,8 @@ fn start(
 }
 
 /// Connects to a server and creates the topic there.
-fn create(at: &Endpoint, stream: &str, topic: &str, partitions: u32) -> io::Result<Client> {
-    let mut client = Client::connect(at)?;
+fn create(at: &ServerLogin, stream: &str, topic: &str, partitions: u32) -> io::Result<BenchClient> {
+    let mut client = BenchClient::connect(at)?;
     // The stream may exist from an earlier run.
     let _ = client.ask(&Request::CreateStream { stream: stream.into() })?;
     let (stream, topic) = (stream.into(), topic.into());
@@ -484,7 +485,7 @@ fn create(at: &Endpoint, stream: &str, topic: &str, partitions: u32) -> io::Resu
 
 /// Sends messages as one record to the upstream topic of a real server.
 fn send_record(
-    client: &mut Client,
+    client: &mut BenchClient,
     stream: &str,
     partition: u32,
     messages: &[Message],
@@ -512,7 +513,7 @@ fn payload(size: u32) -> Bytes {
     bytes.into()
 }
 
-fn server(endpoint: &Endpoint) -> impl Fn(io::Error) -> BenchError {
+fn server(endpoint: &ServerLogin) -> impl Fn(io::Error) -> BenchError {
     let address = endpoint.address.clone();
     move |why| BenchError::Server { address: address.clone(), why }
 }
@@ -528,7 +529,7 @@ mod tests {
         assert_eq!(upstream.fill(45).unwrap(), 50);
         assert_eq!(upstream.fill(70).unwrap(), 70);
         assert_eq!(upstream.fill(20).unwrap(), 70, "never fewer");
-        let End::Loopback(broker) = &upstream.end else { panic!("a broker") };
+        let BrokerPair::Loopback(broker) = &upstream.end else { panic!("a broker") };
         let end = |partition| {
             broker.control().end(upstream.stream(), Upstream::TOPIC, partition).unwrap()
         };
@@ -539,7 +540,7 @@ mod tests {
     fn messages_of_a_record_may_be_sent_to_a_server_as_well() {
         let shape = Shape { size: 50, record: 4, partitions: 2 };
         let brokers = [(); 2].map(|()| Server::start(ServerOptions::default()).unwrap());
-        let at = |n: usize| Endpoint::local(brokers[n].address());
+        let at = |n: usize| ServerLogin::local(brokers[n].address());
         let real = Some((at(0), at(1)));
         let mut upstream = Upstream::open(shape, real, Duration::ZERO).unwrap();
         assert_eq!(upstream.fill(16).unwrap(), 16);

@@ -8,7 +8,7 @@ use crate::config::access::TlsPlan;
 use crate::loopback::Server;
 
 /// A certificate for 127.0.0.1 and the far end of a link, whose file is removed on drop.
-pub(super) struct Certificate {
+pub(super) struct BenchCertificate {
     pem: String,
     key: String,
     /// The settings of a client that trusts it.
@@ -16,14 +16,19 @@ pub(super) struct Certificate {
     _dir: Scratch,
 }
 
-impl Certificate {
-    pub fn generate() -> io::Result<Certificate> {
+impl BenchCertificate {
+    pub fn generate() -> io::Result<BenchCertificate> {
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), FAR.to_string()]);
         let made = made.map_err(io::Error::other)?;
         let (pem, key) = (made.cert.pem(), made.signing_key.serialize_pem());
         let dir = Scratch::create("bench-tls")?;
         let ca_file = Some(dir.write_private("ca.pem", &pem)?.display().to_string());
-        Ok(Certificate { pem, key, trusted: TlsPlan { ca_file, ..TlsPlan::default() }, _dir: dir })
+        Ok(BenchCertificate {
+            pem,
+            key,
+            trusted: TlsPlan { ca_file, ..TlsPlan::default() },
+            _dir: dir,
+        })
     }
 
     /// Makes the broker serve TLS.

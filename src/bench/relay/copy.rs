@@ -23,7 +23,7 @@ use monoio::net::TcpStream;
 
 use super::Shape;
 use super::brokers::Upstream;
-use crate::bench::client::{Client, Endpoint, Socket, send_request};
+use crate::bench::client::{BenchClient, BlockingSocket, ServerLogin, send_request};
 use crate::bench::joined;
 use crate::cli::Exit;
 use crate::cli::report;
@@ -81,7 +81,7 @@ pub fn run(args: &CopyArgs) -> Exit {
 }
 
 fn perform(args: &CopyArgs) -> io::Result<()> {
-    let endpoint = |name| -> io::Result<Endpoint> {
+    let endpoint = |name| -> io::Result<ServerLogin> {
         let text = std::env::var(name).map_err(io::Error::other)?;
         text.parse().map_err(io::Error::other)
     };
@@ -105,7 +105,7 @@ fn perform(args: &CopyArgs) -> io::Result<()> {
 
 /// One partition.
 #[derive(Default)]
-struct Feed {
+struct CopiedPartition {
     partition: u32,
     next: Cell<u64>,
     is_asked: Cell<bool>,
@@ -127,7 +127,7 @@ struct Wire {
     number: u64,
 }
 
-fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::Result<()> {
+fn copy(args: &CopyArgs, up: &ServerLogin, down: &ServerLogin, mine: Vec<u32>) -> io::Result<()> {
     let runtimes = Runtimes::from_environment().map_err(io::Error::other)?;
     let (mut runtime, _) = runtimes.build()?;
     let signals = |most: usize| -> Vec<Rc<Notify>> {
@@ -135,25 +135,27 @@ fn copy(args: &CopyArgs, up: &Endpoint, down: &Endpoint, mine: Vec<u32>) -> io::
     };
     let (polls, sends) = (signals(UPSTREAM_CONNECTIONS), signals(DOWNSTREAM_CONNECTIONS));
     let feed = |(at, partition): (usize, &u32)| {
-        Rc::new(Feed {
+        Rc::new(CopiedPartition {
             partition: *partition,
             polls: polls[at % polls.len()].clone(),
             sends: sends[at % sends.len()].clone(),
-            ..Feed::default()
+            ..CopiedPartition::default()
         })
     };
-    let feeds: Vec<Rc<Feed>> = mine.iter().enumerate().map(feed).collect();
-    let of = |signal: &Rc<Notify>, side: fn(&Feed) -> &Rc<Notify>| -> Vec<Rc<Feed>> {
+    let feeds: Vec<Rc<CopiedPartition>> = mine.iter().enumerate().map(feed).collect();
+    let of = |signal: &Rc<Notify>,
+              side: fn(&CopiedPartition) -> &Rc<Notify>|
+     -> Vec<Rc<CopiedPartition>> {
         feeds.iter().filter(|feed| Rc::ptr_eq(side(feed), signal)).cloned().collect()
     };
     runtime.block_on(async {
         let failure = Rc::new((Notify::default(), Cell::new(None)));
         for signal in &polls {
-            let reader = Reader::new(args, Wire::open(up)?, of(signal, |feed| &feed.polls))?;
+            let reader = CopyReader::new(args, Wire::open(up)?, of(signal, |feed| &feed.polls))?;
             start(reader.run(signal.clone()), &failure);
         }
         for signal in &sends {
-            let writer = Writer::new(args, Wire::open(down)?, of(signal, |feed| &feed.sends));
+            let writer = CopyWriter::new(args, Wire::open(down)?, of(signal, |feed| &feed.sends));
             start(writer.run(signal.clone()), &failure);
         }
         failure.0.notified().await;
@@ -174,8 +176,9 @@ fn start(
 }
 
 impl Wire {
-    fn open(endpoint: &Endpoint) -> io::Result<Wire> {
-        let (Socket { tcp: socket, tls }, session) = Client::connect(endpoint)?.into_parts();
+    fn open(endpoint: &ServerLogin) -> io::Result<Wire> {
+        let (BlockingSocket { tcp: socket, tls }, session) =
+            BenchClient::connect(endpoint)?.into_parts();
         socket.set_read_timeout(None)?;
         socket.set_nonblocking(monoio::utils::is_legacy())?;
         let stream = Stream::resume(TcpStream::from_std(socket)?, tls);
@@ -212,29 +215,33 @@ fn body_length(header: &HeaderBytes) -> io::Result<usize> {
 }
 
 /// Polls for the partitions of one connection.
-struct Reader {
+struct CopyReader {
     wire: Wire,
-    feeds: Vec<Rc<Feed>>,
+    feeds: Vec<Rc<CopiedPartition>>,
     /// The prepared poll of each feed.
     polls: Vec<Bytes>,
     /// Polls without a reply.
-    asked: VecDeque<Rc<Feed>>,
+    asked: VecDeque<Rc<CopiedPartition>>,
 }
 
-impl Reader {
-    fn new(args: &CopyArgs, mut wire: Wire, feeds: Vec<Rc<Feed>>) -> io::Result<Reader> {
+impl CopyReader {
+    fn new(
+        args: &CopyArgs,
+        mut wire: Wire,
+        feeds: Vec<Rc<CopiedPartition>>,
+    ) -> io::Result<CopyReader> {
         let shape = Shape { size: args.size, record: args.record, partitions: args.partitions };
         let records = (args.max_batch_bytes / shape.record_bytes()).max(1);
         let most = u64::from((COUNT_MOST / args.record).max(1));
         let count = u32::try_from(records.min(most)).unwrap_or(1) * args.record;
-        let poll = |feed: &Rc<Feed>| {
+        let poll = |feed: &Rc<CopiedPartition>| {
             let (stream, topic) = (args.stream.as_str().into(), Upstream::TOPIC.into());
             let from = PollFrom::Offset(0);
             Request::Poll { stream, topic, partition: feed.partition, from, count }
         };
         let polls: io::Result<_> =
             feeds.iter().map(|feed| Ok(wire.prepare(&poll(feed))?.head)).collect();
-        Ok(Reader { wire, feeds, polls: polls?, asked: VecDeque::new() })
+        Ok(CopyReader { wire, feeds, polls: polls?, asked: VecDeque::new() })
     }
 
     async fn run(mut self, signal: Rc<Notify>) -> io::Result<()> {
@@ -256,7 +263,7 @@ impl Reader {
         }
     }
 
-    async fn take_reply(&mut self, feed: &Rc<Feed>) -> io::Result<()> {
+    async fn take_reply(&mut self, feed: &Rc<CopiedPartition>) -> io::Result<()> {
         let buffer = feed.spare.borrow_mut().pop().unwrap_or_default();
         let body = self.wire.read(buffer).await?;
         feed.is_asked.set(false);
@@ -277,9 +284,9 @@ impl Reader {
 }
 
 /// Sends for the partitions of one connection.
-struct Writer {
+struct CopyWriter {
     wire: Wire,
-    feeds: Vec<Rc<Feed>>,
+    feeds: Vec<Rc<CopiedPartition>>,
     stream: String,
     topic: String,
     size: u32,
@@ -288,9 +295,9 @@ struct Writer {
     acks: Vec<u8>,
 }
 
-impl Writer {
-    fn new(args: &CopyArgs, wire: Wire, feeds: Vec<Rc<Feed>>) -> Writer {
-        Writer {
+impl CopyWriter {
+    fn new(args: &CopyArgs, wire: Wire, feeds: Vec<Rc<CopiedPartition>>) -> CopyWriter {
+        CopyWriter {
             wire,
             feeds,
             stream: args.stream.clone(),

@@ -12,7 +12,7 @@ use crate::cli::report;
 
 /// One run.
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
+pub struct RelayRun {
     /// The messages acked after the first observed ack.
     pub counted: u64,
     /// The time in which `counted` messages were acked.
@@ -29,7 +29,7 @@ pub struct Run {
     pub(super) link: Option<LinkUse>,
 }
 
-impl Run {
+impl RelayRun {
     /// Messages per second.
     pub fn rate(&self) -> f64 {
         self.counted as f64 / self.elapsed.as_secs_f64()
@@ -69,66 +69,66 @@ impl Run {
 
 /// The place of a side in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Column {
+pub enum ReportColumn {
     Ours,
     Peer,
 }
 
 /// The runs of one side.
 #[derive(Default)]
-struct Runs {
-    runs: Vec<Run>,
+struct SideRuns {
+    runs: Vec<RelayRun>,
     latencies: Option<Latencies>,
 }
 
 /// The runs of both sides.
-pub struct Figures {
+pub struct RelayFigures {
     size: u32,
     peer: Option<&'static str>,
-    ours: Runs,
-    theirs: Runs,
+    ours: SideRuns,
+    theirs: SideRuns,
 }
 
-impl Figures {
-    pub fn new(size: u32, peer: Option<&'static str>) -> Figures {
-        Figures { size, peer, ours: Runs::default(), theirs: Runs::default() }
+impl RelayFigures {
+    pub fn new(size: u32, peer: Option<&'static str>) -> RelayFigures {
+        RelayFigures { size, peer, ours: SideRuns::default(), theirs: SideRuns::default() }
     }
 
-    pub fn add(&mut self, column: Column, run: Run) {
+    pub fn add(&mut self, column: ReportColumn, run: RelayRun) {
         self.side(column).runs.push(run);
     }
 
     /// Sets a side's latencies at a steady rate.
-    pub fn latencies(&mut self, column: Column, latencies: Latencies) {
+    pub fn latencies(&mut self, column: ReportColumn, latencies: Latencies) {
         self.side(column).latencies = Some(latencies);
     }
 
-    fn side(&mut self, column: Column) -> &mut Runs {
-        if column == Column::Ours { &mut self.ours } else { &mut self.theirs }
+    fn side(&mut self, column: ReportColumn) -> &mut SideRuns {
+        if column == ReportColumn::Ours { &mut self.ours } else { &mut self.theirs }
     }
 
-    fn runs(&self, column: Column) -> &Runs {
-        if column == Column::Ours { &self.ours } else { &self.theirs }
+    fn runs(&self, column: ReportColumn) -> &SideRuns {
+        if column == ReportColumn::Ours { &self.ours } else { &self.theirs }
     }
 
-    pub fn megabytes_per_second(&self, column: Column) -> Spread {
+    pub fn megabytes_per_second(&self, column: ReportColumn) -> Spread {
         self.runs(column).megabytes_per_second(self.size)
     }
 
-    pub fn cpu_per_gb(&self, column: Column) -> Spread {
+    pub fn cpu_per_gb(&self, column: ReportColumn) -> Spread {
         self.runs(column).cpu_per_gb(self.size)
     }
 
-    pub fn link_bytes_per_message(&self, column: Column) -> Option<Spread> {
-        self.runs(column).of_link(Run::link_bytes_per_message)
+    pub fn link_bytes_per_message(&self, column: ReportColumn) -> Option<Spread> {
+        self.runs(column).of_link(RelayRun::link_bytes_per_message)
     }
 
-    pub fn neighbour_millis(&self, column: Column) -> Option<Spread> {
-        self.runs(column).of_link(Run::neighbour_millis)
+    pub fn neighbour_millis(&self, column: ReportColumn) -> Option<Spread> {
+        self.runs(column).of_link(RelayRun::neighbour_millis)
     }
 
     /// All figures of one side.
-    pub fn side_json(&self, column: Column) -> Value {
+    pub fn side_json(&self, column: ReportColumn) -> Value {
         self.runs(column).json(self.size)
     }
 
@@ -154,31 +154,31 @@ impl Figures {
     /// The text report.
     pub fn text(&self) -> String {
         let heads = [HEADING, "tidegate", self.peer.unwrap_or("-")];
-        let line = |what: &str, digits: usize, of: &dyn Fn(&Runs) -> Spread| {
+        let line = |what: &str, digits: usize, of: &dyn Fn(&SideRuns) -> Spread| {
             let theirs = or_dash(self.peer.map(|_| of(&self.theirs).shown(digits)));
             vec![what.to_owned(), of(&self.ours).shown(digits), theirs]
         };
         let latency = |percent: f64| {
-            let side = |runs: &Runs| or_dash(runs.latency(percent));
+            let side = |runs: &SideRuns| or_dash(runs.latency(percent));
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
-        let of_link = |what: &str, of: fn(&Run) -> Option<f64>| {
+        let of_link = |what: &str, of: fn(&RelayRun) -> Option<f64>| {
             self.ours
                 .of_link(of)
                 .map(|_| line(what, 1, &|runs| runs.of_link(of).unwrap_or_default()))
         };
         let mut lines = vec![
-            line("messages a second", 0, &Runs::rate),
+            line("messages a second", 0, &SideRuns::rate),
             line("MB a second", 1, &|runs| runs.megabytes_per_second(self.size)),
             line("CPU s per GB", 3, &|runs| runs.cpu_per_gb(self.size)),
-            line("CPU s per million messages", 3, &Runs::cpu_per_million),
-            line("messages a send", 0, &Runs::messages_per_send),
-            line("largest memory, MiB", 1, &Runs::memory),
+            line("CPU s per million messages", 3, &SideRuns::cpu_per_million),
+            line("messages a send", 0, &SideRuns::messages_per_send),
+            line("largest memory, MiB", 1, &SideRuns::memory),
             latency(50.0),
             latency(99.0),
         ];
-        lines.extend(of_link("bytes on the link per message", Run::link_bytes_per_message));
-        lines.extend(of_link("neighbour's round trip, ms", Run::neighbour_millis));
+        lines.extend(of_link("bytes on the link per message", RelayRun::link_bytes_per_message));
+        lines.extend(of_link("neighbour's round trip, ms", RelayRun::neighbour_millis));
         let mut text = report::table(&heads, &lines);
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
@@ -193,22 +193,22 @@ pub fn few(runs: usize) -> Option<String> {
     (runs < enough).then(|| format!("{runs} runs: a figure to quote needs {enough} or more"))
 }
 
-impl Runs {
-    fn spread(&self, of: impl Fn(&Run) -> f64) -> Spread {
+impl SideRuns {
+    fn spread(&self, of: impl Fn(&RelayRun) -> f64) -> Spread {
         Spread::of(self.runs.iter().map(of))
     }
 
     /// `None` if the runs do not have this figure.
-    fn of_link(&self, of: fn(&Run) -> Option<f64>) -> Option<Spread> {
+    fn of_link(&self, of: fn(&RelayRun) -> Option<f64>) -> Option<Spread> {
         self.runs.iter().map(of).collect::<Option<Vec<f64>>>().map(Spread::of)
     }
 
     fn rate(&self) -> Spread {
-        self.spread(Run::rate)
+        self.spread(RelayRun::rate)
     }
 
     fn cpu_per_million(&self) -> Spread {
-        self.spread(Run::cpu_per_million)
+        self.spread(RelayRun::cpu_per_million)
     }
 
     fn megabytes_per_second(&self, size: u32) -> Spread {
@@ -242,10 +242,10 @@ impl Runs {
         self.megabytes_per_second(size).add_to(&mut side, "megabytes_per_second");
         self.cpu_per_gb(size).add_to(&mut side, "cpu_seconds_per_gb");
         self.cpu_per_million().add_to(&mut side, "cpu_seconds_per_million");
-        if let Some(bytes) = self.of_link(Run::link_bytes_per_message) {
+        if let Some(bytes) = self.of_link(RelayRun::link_bytes_per_message) {
             bytes.add_to(&mut side, "link_bytes_per_message");
         }
-        if let Some(millis) = self.of_link(Run::neighbour_millis) {
+        if let Some(millis) = self.of_link(RelayRun::neighbour_millis) {
             millis.add_to(&mut side, "neighbour_round_trip_ms");
         }
         side
@@ -256,8 +256,8 @@ impl Runs {
 mod tests {
     use super::*;
 
-    fn run(millis: u64, cpu: u64) -> Run {
-        Run {
+    fn run(millis: u64, cpu: u64) -> RelayRun {
+        RelayRun {
             counted: 900_000,
             elapsed: Duration::from_millis(millis),
             messages: 1_000_000,
@@ -270,10 +270,10 @@ mod tests {
 
     #[test]
     fn medians_and_ratios_are_those_of_the_runs() {
-        let mut figures = Figures::new(1_000, Some("copy"));
+        let mut figures = RelayFigures::new(1_000, Some("copy"));
         for (elapsed, cpu) in [(900, 600), (450, 500), (1_800, 700)] {
-            figures.add(Column::Ours, run(elapsed, cpu));
-            figures.add(Column::Peer, run(elapsed / 2, cpu / 2));
+            figures.add(ReportColumn::Ours, run(elapsed, cpu));
+            figures.add(ReportColumn::Peer, run(elapsed / 2, cpu / 2));
         }
         let json = figures.json(&json!("m"));
         assert_eq!(json["ours"]["messages_per_second"], 1_000_000.0);
@@ -289,8 +289,8 @@ mod tests {
 
     #[test]
     fn without_a_peer_there_is_no_ratio() {
-        let mut figures = Figures::new(100, None);
-        (0..7).for_each(|_| figures.add(Column::Ours, run(900, 600)));
+        let mut figures = RelayFigures::new(100, None);
+        (0..7).for_each(|_| figures.add(ReportColumn::Ours, run(900, 600)));
         let json = figures.json(&json!("m"));
         assert_eq!((&json["peer"], &json["ratio"]), (&Value::Null, &Value::Null));
         assert_eq!(json.get("note"), None, "seven are enough");

@@ -6,10 +6,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
 use super::brokers::{Destination, Upstream};
-use super::link::{FAR, Far, Link};
+use super::link::{EmulatedLink, FAR, Far};
 use crate::bench::error::BenchError;
 use crate::bench::process::{Ended, Process};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 
 const NAME: &str = "tidegate gateway";
 
@@ -29,10 +29,10 @@ pub(super) struct Gateway {
 impl Gateway {
     /// Starts a gateway at the far site, and waits until it accepts connections.
     pub fn start(
-        link: &Link,
+        link: &EmulatedLink,
         upstream: &Upstream,
         destination: &Destination,
-        waiter: &Waiter,
+        waiter: &ConditionWaiter,
     ) -> Result<Gateway, BenchError> {
         let cluster = link.path.far;
         let node = if cluster == Far::Up { upstream.endpoint() } else { destination.endpoint() };

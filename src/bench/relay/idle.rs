@@ -7,12 +7,12 @@ use clap::Args;
 use serde_json::json;
 
 use super::brokers::Upstream;
-use super::side::{Overrides, Side, Who};
+use super::side::{CopierKind, Overrides, Side};
 use super::{Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
 use crate::bench::flags;
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::bench::{finish, machine};
 use crate::cli::Exit;
 use crate::cli::report;
@@ -62,7 +62,7 @@ pub(crate) fn run_with(args: &IdleArgs, brokers: Brokers) -> Exit {
 }
 
 fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(WAIT)?;
+    let waiter = ConditionWaiter::for_bench(WAIT)?;
     let (mut cpu, mut memory) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         let (share, peak) = measure(args, brokers, &waiter)?;
@@ -87,7 +87,11 @@ fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
 }
 
 /// One run: the share of a core, and peak memory in bytes.
-fn measure(args: &IdleArgs, brokers: Brokers, waiter: &Waiter) -> Result<(f64, u64), BenchError> {
+fn measure(
+    args: &IdleArgs,
+    brokers: Brokers,
+    waiter: &ConditionWaiter,
+) -> Result<(f64, u64), BenchError> {
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
     let setting = Setting { shape: shape.clone(), shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
@@ -95,7 +99,8 @@ fn measure(args: &IdleArgs, brokers: Brokers, waiter: &Waiter) -> Result<(f64, u
         Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics);
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     let mut destination = upstream.destination()?;
-    let mut side = Side::start_with(Who::Ours, &upstream, &destination, &setting, overrides)?;
+    let mut side =
+        Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
     let what = "one message of every partition";
     side.until(waiter, what, || Ok(destination.acked()?.messages >= expected))?;
     side.rest(waiter, SETTLE)?;

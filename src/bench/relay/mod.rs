@@ -33,19 +33,19 @@ pub(crate) use self::brokers::Brokers;
 pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
 pub use self::figures::few;
-use self::figures::{Column, Figures, Run};
+use self::figures::{RelayFigures, RelayRun, ReportColumn};
 use self::gateway::Gateway;
-use self::link::{Link, LinkOptions, Meter, Path};
+use self::link::{EmulatedLink, LinkOptions, Meter, Path};
 use self::payloads::{PayloadOptions, Payloads};
 pub(crate) use self::side::Overrides;
-pub use self::side::{Side, Who};
-use super::client::Endpoint;
+pub use self::side::{CopierKind, Side};
+use super::client::ServerLogin;
 use super::error::BenchError;
 use super::pace::{self, Pace};
-use super::wait::Waiter;
-use crate::bench::flags;
-use crate::bench::{finish, name_of, progress};
+use super::wait::ConditionWaiter;
+use crate::bench::{finish, flags, name_of, progress};
 use crate::cli::{Exit, report};
+pub use crate::compat::paths::bench_relay::*;
 use crate::config::budget::{LARGEST_BATCH, SHARD_BUFFERS};
 use crate::loopback::ServerVersion;
 
@@ -118,10 +118,10 @@ pub struct RelayArgs {
     pub max_batch_bytes: u64,
     /// A real server to read from: `[user:password@]host:port`
     #[arg(long, value_name = "SERVER", requires = "down")]
-    pub up: Option<Endpoint>,
+    pub up: Option<ServerLogin>,
     /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up")]
-    pub down: Option<Endpoint>,
+    pub down: Option<ServerLogin>,
     /// Milliseconds by which the built-in brokers delay each reply. TCP does not see this
     /// delay; --link-round-trip measures a distance
     #[arg(long, value_name = "MS", default_value_t = 0, conflicts_with = "up",
@@ -175,7 +175,7 @@ pub(crate) struct RelayOptions {
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
         "link_round_trip", "link_loss", "link_far", "link_rate",
     ])]
-    pub matrix: Option<matrix::Rows>,
+    pub matrix: Option<matrix::MatrixRows>,
     /// The command line has no `--shards`.
     #[arg(skip)]
     pub omits_shards: bool,
@@ -190,8 +190,8 @@ pub(crate) struct RelayOptions {
 /// One side of the comparison.
 #[derive(Clone, Copy)]
 struct Copier {
-    who: Who,
-    column: Column,
+    who: CopierKind,
+    column: ReportColumn,
     brokers: Brokers,
 }
 
@@ -218,11 +218,11 @@ impl RelayOptions {
 
     /// The other side, or why these arguments do not go together.
     fn peer(&self, args: &RelayArgs) -> Result<Option<Copier>, String> {
-        let peer = |who, brokers| Ok(Some(Copier { who, column: Column::Peer, brokers }));
+        let peer = |who, brokers| Ok(Some(Copier { who, column: ReportColumn::Peer, brokers }));
         let version = self.brokers.server_version;
         let is_newer = version != ServerVersion::V0_9;
         if let Some(server_version) = self.baseline_version {
-            return peer(Who::Ours, Brokers { server_version });
+            return peer(CopierKind::Ours, Brokers { server_version });
         }
         let instead = "--baseline-version 0.9 compares with tidegate on 0.9";
         match args.peer {
@@ -230,7 +230,7 @@ impl RelayOptions {
                 "--server-version {version} is for the built-in brokers; --up and --down expect \
                  servers of release 0.9"
             )),
-            _ if self.gateway && self.omits_peer => peer(Who::Ours, self.brokers),
+            _ if self.gateway && self.omits_peer => peer(CopierKind::Ours, self.brokers),
             Peer::None => Ok(None),
             // This peer is the default, so its absence is no error.
             Peer::Copy if is_newer => {
@@ -240,8 +240,8 @@ impl RelayOptions {
             Peer::Sdk if is_newer => {
                 Err(format!("the peer sdk speaks only 0.9, not {version}; {instead}"))
             }
-            Peer::Copy => peer(Who::Copy, self.brokers),
-            Peer::Sdk => peer(Who::Sdk, self.brokers),
+            Peer::Copy => peer(CopierKind::Copy, self.brokers),
+            Peer::Sdk => peer(CopierKind::Sdk, self.brokers),
         }
     }
 }
@@ -249,7 +249,7 @@ impl RelayOptions {
 impl Copier {
     fn name(self) -> &'static str {
         match (self.who, self.column) {
-            (Who::Ours, Column::Peer) => "baseline",
+            (CopierKind::Ours, ReportColumn::Peer) => "baseline",
             (who, _) => who.name(),
         }
     }
@@ -334,7 +334,11 @@ pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
     }
     match options.peer(args) {
         Ok(peer) => {
-            let ours = Copier { who: Who::Ours, column: Column::Ours, brokers: options.brokers };
+            let ours = Copier {
+                who: CopierKind::Ours,
+                column: ReportColumn::Ours,
+                brokers: options.brokers,
+            };
             let bench = Bench::prepare(args, options, payloads);
             finish(args.json, bench.and_then(|bench| perform(args, &bench, ours, peer)))
         }
@@ -352,7 +356,7 @@ fn perform(
     let machine = machine(args, bench, ours, peer);
     progress(args.json, format!("machine: {}", super::listed(&machine)));
     let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
-    let mut figures = Figures::new(size, peer.map(Copier::name));
+    let mut figures = RelayFigures::new(size, peer.map(Copier::name));
     let mut upstream = bench.upstream(ours.brokers)?;
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
@@ -360,7 +364,7 @@ fn perform(
     for turn in 0..args.runs {
         for side in &sides {
             let other = other.as_mut().filter(|other| other.brokers == side.brokers);
-            let bench = if side.column == Column::Ours { bench } else { &direct };
+            let bench = if side.column == ReportColumn::Ours { bench } else { &direct };
             let run = bench.measure(side.who, other.unwrap_or(&mut upstream))?;
             progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), size)));
             figures.add(side.column, run);
@@ -373,7 +377,7 @@ fn perform(
     if args.latency > 0 && upstream.is_loopback() && !is_limited && !bench.uses_gateway {
         drop((upstream, other));
         progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
-        for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != Who::Copy)) {
+        for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != CopierKind::Copy)) {
             figures.latencies(side.column, bench.latencies(side, args.latency)?);
         }
     }
@@ -403,9 +407,9 @@ type AckedAt = (u64, Instant);
 struct Bench {
     setting: Setting,
     overrides: Overrides,
-    real: Option<(Endpoint, Endpoint)>,
+    real: Option<(ServerLogin, ServerLogin)>,
     round_trip: Duration,
-    link: Option<Arc<Link>>,
+    link: Option<Arc<EmulatedLink>>,
     /// `None` if every record is the same.
     payloads: Option<Payloads>,
     /// The daemon reaches the far server of the link through a gateway.
@@ -415,7 +419,7 @@ struct Bench {
     duration: Option<Duration>,
     /// A run that has not copied all messages this long after its first ack ends there.
     cut_off: Option<Duration>,
-    waiter: Waiter,
+    waiter: ConditionWaiter,
 }
 
 impl Bench {
@@ -425,7 +429,7 @@ impl Bench {
         payloads: Option<Payloads>,
     ) -> Result<Bench, BenchError> {
         let tls = options.tls;
-        let open = |path| Link::open(path, options.link.link_congestion).map(Arc::new);
+        let open = |path| EmulatedLink::open(path, options.link.link_congestion).map(Arc::new);
         let size = payloads.as_ref().map_or(args.size, |payloads| payloads.mean_size);
         let shape = Shape { size, record: args.record, partitions: args.partitions };
         let stored_size = (shape.record_bytes() / u64::from(args.record)).max(1);
@@ -445,9 +449,9 @@ impl Bench {
                 Some(seconds) => Duration::from_secs(seconds),
                 None => link_allowance(path, messages.max(args.record.into()), size),
             };
-        let real = |server: &Option<Endpoint>| {
+        let real = |server: &Option<ServerLogin>| {
             let server = server.clone()?;
-            Some(Endpoint { tls: server.tls.or(tls.then(Default::default)), ..server })
+            Some(ServerLogin { tls: server.tls.or(tls.then(Default::default)), ..server })
         };
         let setting = Setting {
             shape,
@@ -468,7 +472,7 @@ impl Bench {
             messages,
             cut_off: None,
             duration: args.duration.map(Duration::from_secs),
-            waiter: Waiter::for_bench(limit)?,
+            waiter: ConditionWaiter::for_bench(limit)?,
         })
     }
 
@@ -485,17 +489,17 @@ impl Bench {
     }
 
     /// One run, from the start of a process to its end.
-    fn measure(&self, who: Who, upstream: &mut Upstream) -> Result<Run, BenchError> {
+    fn measure(&self, who: CopierKind, upstream: &mut Upstream) -> Result<RelayRun, BenchError> {
         self.measure_with(who, upstream, "")
     }
 
     /// The same with further tables in the daemon's configuration.
     fn measure_with(
         &self,
-        who: Who,
+        who: CopierKind,
         upstream: &mut Upstream,
         tables: &str,
-    ) -> Result<Run, BenchError> {
+    ) -> Result<RelayRun, BenchError> {
         let mut destination = upstream.destination()?;
         let start_gateway = |link| Gateway::start(link, upstream, &destination, &self.waiter);
         let gateway =
@@ -522,7 +526,7 @@ impl Bench {
             // All messages arrived between two checks, so time from the start of the process.
             _ => (0, begun),
         };
-        Ok(Run {
+        Ok(RelayRun {
             counted: last.0 - before,
             elapsed: (last.1 - from).max(Duration::from_micros(1)),
             messages: acked.messages,

@@ -44,14 +44,14 @@ pub(crate) struct PayloadOptions {
 /// An endless series of messages. Their ids are random, as those of Iggy's SDKs are.
 #[derive(Clone, Debug)]
 pub(super) struct Payloads {
-    content: Content,
+    content: PayloadSource,
     rng: fastrand::Rng,
     /// The mean length of a payload, in bytes.
     pub mean_size: u32,
 }
 
 #[derive(Clone, Debug)]
-enum Content {
+enum PayloadSource {
     Events(EventGenerator),
     /// Bytes that do not compress, of the mean size.
     Random,
@@ -75,7 +75,7 @@ impl PayloadOptions {
 }
 
 impl Payloads {
-    fn new(content: Content, mean_size: usize) -> Payloads {
+    fn new(content: PayloadSource, mean_size: usize) -> Payloads {
         let mean_size = u32::try_from(mean_size).unwrap_or(u32::MAX);
         Payloads { content, rng: fastrand::Rng::with_seed(SEED), mean_size }
     }
@@ -83,11 +83,11 @@ impl Payloads {
     pub fn events() -> Payloads {
         let events = EventGenerator::new(SEED);
         let bytes: usize = events.clone().take(SAMPLED_EVENTS).map(|event| event.len()).sum();
-        Payloads::new(Content::Events(events), (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
+        Payloads::new(PayloadSource::Events(events), (bytes + SAMPLED_EVENTS / 2) / SAMPLED_EVENTS)
     }
 
     pub fn random(size: u32) -> Payloads {
-        Payloads::new(Content::Random, size as usize)
+        Payloads::new(PayloadSource::Random, size as usize)
     }
 
     /// The lines that are not empty, without their line ends.
@@ -114,7 +114,7 @@ impl Payloads {
         }
         let bytes: usize = lines.iter().map(Bytes::len).sum();
         let mean_size = (bytes + lines.len() / 2) / lines.len();
-        Ok(Payloads::new(Content::Lines { lines: lines.into(), next: 0 }, mean_size))
+        Ok(Payloads::new(PayloadSource::Lines { lines: lines.into(), next: 0 }, mean_size))
     }
 
     /// The next `count` messages, made at `now` microseconds since the Unix epoch.
@@ -130,13 +130,13 @@ impl Payloads {
 
     fn next_payload(&mut self) -> Bytes {
         match &mut self.content {
-            Content::Events(events) => events.next_event().into(),
-            Content::Random => {
+            PayloadSource::Events(events) => events.next_event().into(),
+            PayloadSource::Random => {
                 let mut bytes = vec![0; self.mean_size as usize];
                 self.rng.fill(&mut bytes);
                 bytes.into()
             }
-            Content::Lines { lines, next } => {
+            PayloadSource::Lines { lines, next } => {
                 let line = lines[*next].clone();
                 *next = (*next + 1) % lines.len();
                 line
@@ -147,18 +147,18 @@ impl Payloads {
     /// What the payloads are, for reports.
     pub fn json(&self) -> Value {
         match &self.content {
-            Content::Events(_) => json!({ "kind": "events" }),
-            Content::Random => json!({ "kind": "random" }),
-            Content::Lines { lines, .. } => json!({ "kind": "file", "lines": lines.len() }),
+            PayloadSource::Events(_) => json!({ "kind": "events" }),
+            PayloadSource::Random => json!({ "kind": "random" }),
+            PayloadSource::Lines { lines, .. } => json!({ "kind": "file", "lines": lines.len() }),
         }
     }
 
     /// The same in a word.
     pub fn name(&self) -> &'static str {
         match self.content {
-            Content::Events(_) => "events",
-            Content::Random => "random bytes",
-            Content::Lines { .. } => "a file's lines",
+            PayloadSource::Events(_) => "events",
+            PayloadSource::Random => "random bytes",
+            PayloadSource::Lines { .. } => "a file's lines",
         }
     }
 }

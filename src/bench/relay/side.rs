@@ -16,7 +16,7 @@ use crate::bench::error::BenchError;
 use crate::bench::process::{Ended, Process, daemon_command};
 use crate::bench::procfs;
 use crate::bench::scratch::Scratch;
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::config::budget::LARGEST_BATCH;
 use crate::fanout::send_size::size_for;
 use crate::shard::driver::files::FAULTS_ENV;
@@ -26,7 +26,7 @@ const SDK_PROGRAM: &str = "sdk_relay";
 
 /// The kinds of copier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum CopierKind {
     /// The daemon.
     Ours,
     /// The same I/O and nothing else.
@@ -35,13 +35,13 @@ pub enum Who {
     Sdk,
 }
 
-impl Who {
+impl CopierKind {
     /// The name in reports.
     pub fn name(self) -> &'static str {
         match self {
-            Who::Ours => "tidegate",
-            Who::Copy => "copy",
-            Who::Sdk => "sdk",
+            CopierKind::Ours => "tidegate",
+            CopierKind::Copy => "copy",
+            CopierKind::Sdk => "sdk",
         }
     }
 }
@@ -84,7 +84,7 @@ impl Overrides {
 
 /// A running copier.
 pub struct Side {
-    who: Who,
+    who: CopierKind,
     process: Process,
     // Dropped after the process.
     _dir: Scratch,
@@ -93,7 +93,7 @@ pub struct Side {
 impl Side {
     /// Starts a copier from `upstream` to `destination`.
     pub fn start(
-        who: Who,
+        who: CopierKind,
         upstream: &Upstream,
         destination: &Destination,
         setting: &Setting,
@@ -103,7 +103,7 @@ impl Side {
 
     /// The same, but the daemon is sized by `overrides` instead of `setting`.
     pub(crate) fn start_with(
-        who: Who,
+        who: CopierKind,
         upstream: &Upstream,
         destination: &Destination,
         setting: &Setting,
@@ -114,7 +114,7 @@ impl Side {
 
     /// The same with further tables in the daemon's configuration.
     pub(super) fn start_with_tables(
-        who: Who,
+        who: CopierKind,
         upstream: &Upstream,
         destination: &Destination,
         (setting, overrides): (&Setting, Overrides),
@@ -122,7 +122,7 @@ impl Side {
     ) -> Result<Side, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
         let mut command = match who {
-            Who::Ours => {
+            CopierKind::Ours => {
                 let text = config(upstream, destination, setting, overrides, &dir.state_dir());
                 let file = dir.write_private("tidegate.toml", &(text + tables));
                 let file = file.map_err(BenchError::machine("a configuration file"))?;
@@ -133,12 +133,12 @@ impl Side {
                 }
                 command
             }
-            Who::Copy => {
+            CopierKind::Copy => {
                 let mut command = Command::new(this_program()?);
                 command.args(["bench", "copy"]);
                 peer(command, upstream, destination, (setting, overrides))
             }
-            Who::Sdk => {
+            CopierKind::Sdk => {
                 peer(Command::new(sdk_program()?), upstream, destination, (setting, overrides))
             }
         };
@@ -152,7 +152,7 @@ impl Side {
     /// Waits until `done`; fails if the copier exits.
     pub fn until(
         &mut self,
-        waiter: &Waiter,
+        waiter: &ConditionWaiter,
         what: &str,
         done: impl FnMut() -> Result<bool, BenchError>,
     ) -> Result<(), BenchError> {
@@ -160,7 +160,11 @@ impl Side {
     }
 
     /// Lets the copier run for `time`; returns the time that really passed.
-    pub fn rest(&mut self, waiter: &Waiter, time: Duration) -> Result<Duration, BenchError> {
+    pub fn rest(
+        &mut self,
+        waiter: &ConditionWaiter,
+        time: Duration,
+    ) -> Result<Duration, BenchError> {
         let begun = Instant::now();
         self.until(waiter, "the time to be over", || Ok(begun.elapsed() >= time))?;
         Ok(begun.elapsed())
@@ -178,7 +182,7 @@ impl Side {
 
     /// Stops the daemon gracefully, or kills a peer.
     pub fn stop(mut self) -> Result<Ended, BenchError> {
-        if self.who != Who::Ours {
+        if self.who != CopierKind::Ours {
             return Ok(self.process.kill());
         }
         self.process.stop(self.who.name(), "an orderly stop")

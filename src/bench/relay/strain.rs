@@ -11,12 +11,12 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::brokers::Upstream;
-use super::figures::Run;
-use super::side::{Overrides, Side, Who};
+use super::figures::RelayRun;
+use super::side::{CopierKind, Overrides, Side};
 use super::{Bench, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::bench::{finish, machine, name_of};
 use crate::cli::Exit;
 use crate::cli::report;
@@ -83,7 +83,7 @@ pub fn run(args: &StrainArgs) -> Exit {
 }
 
 fn perform(args: &StrainArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(WAIT)?;
+    let waiter = ConditionWaiter::for_bench(WAIT)?;
     let usual = || setting(1, RECORD);
     let turns = |easy, strained| turns(args, easy, strained, &waiter);
     let figures = match args.strain {
@@ -103,7 +103,7 @@ fn perform(args: &StrainArgs) -> Result<String, BenchError> {
 }
 
 /// One measure, with its JSON name and its label in the text report.
-struct Figure {
+struct StrainFigure {
     name: &'static str,
     what: &'static str,
     easy: Option<Spread>,
@@ -111,8 +111,8 @@ struct Figure {
 }
 
 /// The results of a strain.
-struct Figures {
-    all: Vec<Figure>,
+struct StrainFigures {
+    all: Vec<StrainFigure>,
     kept: f64,
     /// The reference of which `kept` is a fraction.
     of: &'static str,
@@ -127,8 +127,8 @@ fn turns(
     args: &StrainArgs,
     easy: Option<Setting>,
     strained: Setting,
-    waiter: &Waiter,
-) -> Result<Figures, BenchError> {
+    waiter: &ConditionWaiter,
+) -> Result<StrainFigures, BenchError> {
     let filled = |setting: Setting| {
         let is_far = args.strain == Strain::Far;
         let bench = Bench {
@@ -152,23 +152,24 @@ fn turns(
     let mut sides: Vec<_> = easy.iter_mut().chain([&mut strained]).collect();
     for _ in 0..args.runs {
         for (bench, upstream, runs) in &mut sides {
-            runs.push(bench.measure(Who::Ours, upstream)?);
+            runs.push(bench.measure(CopierKind::Ours, upstream)?);
         }
         sides.reverse();
     }
     Ok(compared(args.strain, &easy.map(|easy| easy.2).unwrap_or_default(), &strained.2))
 }
 
-fn compared(strain: Strain, easy: &[Run], strained: &[Run]) -> Figures {
-    let figure = |name, what, of: fn(&Run) -> f64| Figure {
+fn compared(strain: Strain, easy: &[RelayRun], strained: &[RelayRun]) -> StrainFigures {
+    let figure = |name, what, of: fn(&RelayRun) -> f64| StrainFigure {
         name,
         what,
         easy: (!easy.is_empty()).then(|| Spread::of(easy.iter().map(of))),
         strained: Spread::of(strained.iter().map(of)),
     };
-    let rate = figure("messages_per_second", "messages a second", Run::rate);
-    let cpu = figure("cpu_seconds_per_million", "CPU s per million messages", Run::cpu_per_million);
-    let over = |figure: &Figure| figure.strained.ratio(figure.easy.unwrap_or_default());
+    let rate = figure("messages_per_second", "messages a second", RelayRun::rate);
+    let cpu =
+        figure("cpu_seconds_per_million", "CPU s per million messages", RelayRun::cpu_per_million);
+    let over = |figure: &StrainFigure| figure.strained.ratio(figure.easy.unwrap_or_default());
     let (kept, of) = match strain {
         Strain::Partitions => (over(&cpu), "of the CPU per message with one partition"),
         Strain::Far => {
@@ -178,11 +179,11 @@ fn compared(strain: Strain, easy: &[Run], strained: &[Run]) -> Figures {
         }
         _ => (over(&rate), "of the rate without it"),
     };
-    Figures { all: vec![rate, cpu], kept, of }
+    StrainFigures { all: vec![rate, cpu], kept, of }
 }
 
 /// Measures the peak memory of a mirror whose destination stalls during the copy.
-fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
+fn stalled(args: &StrainArgs, waiter: &ConditionWaiter) -> Result<StrainFigures, BenchError> {
     let setting = setting(STALLED_PARTITIONS, RECORD);
     let overrides = Overrides { max_batch_bytes: None, ..Overrides::all(&setting) };
     let mut upstream = Upstream::open(setting.shape.clone(), None, Duration::ZERO)?;
@@ -190,7 +191,8 @@ fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
     let mut peaks = Vec::new();
     for _ in 0..args.runs {
         let mut destination = upstream.destination()?;
-        let mut side = Side::start_with(Who::Ours, &upstream, &destination, &setting, overrides)?;
+        let mut side =
+            Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
         let first = expected / 8;
         side.until(waiter, "the copy", || Ok(destination.acked()?.messages >= first))?;
         destination.stand_still(true);
@@ -202,12 +204,12 @@ fn stalled(args: &StrainArgs, waiter: &Waiter) -> Result<Figures, BenchError> {
     let strained = Spread::of(peaks);
     let (name, what) = ("peak_memory_mib", "largest memory, MiB");
     let kept = strained.median - setting.buffers() as f64 / MIB;
-    let all = vec![Figure { name, what, easy: None, strained }];
-    Ok(Figures { all, kept, of: "MiB above max_buffered_bytes" })
+    let all = vec![StrainFigure { name, what, easy: None, strained }];
+    Ok(StrainFigures { all, kept, of: "MiB above max_buffered_bytes" })
 }
 
-fn json(args: &StrainArgs, figures: &Figures) -> Value {
-    let side = |of: fn(&Figure) -> Option<Spread>| {
+fn json(args: &StrainArgs, figures: &StrainFigures) -> Value {
+    let side = |of: fn(&StrainFigure) -> Option<Spread>| {
         let mut side = Value::Null;
         for (figure, spread) in figures.all.iter().filter_map(|each| Some((each, of(each)?))) {
             spread.add_to(&mut side, figure.name);
@@ -225,8 +227,8 @@ fn json(args: &StrainArgs, figures: &Figures) -> Value {
     json_report(report, args.runs as usize, machine(settings))
 }
 
-fn text(args: &StrainArgs, figures: &Figures) -> String {
-    let line = |figure: &Figure| {
+fn text(args: &StrainArgs, figures: &StrainFigures) -> String {
+    let line = |figure: &StrainFigure| {
         let digits = if figure.strained.median < 10.0 { 3 } else { 0 };
         let easy = or_dash(figure.easy.map(|easy| easy.shown(digits)));
         vec![figure.what.to_owned(), easy, figure.strained.shown(digits)]

@@ -3,7 +3,7 @@
 //! A lag of zero proves nothing by itself: it may be the last figure from an upstream that no
 //! longer answers. It counts only if the daemon has asked upstream after the wait began. Then
 //! everything that upstream held at that moment has been acked. An idle mirror asks rarely, so each
-//! request of the wait tells it to ask at once ([`super::client::Client::renewing_status`]).
+//! request of the wait tells it to ask at once ([`super::client::DaemonClient::renewing_status`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(super) struct CatchUp {
 }
 
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct CatchUpProgress {
     pub is_caught_up: bool,
     /// The part of its largest lag that the source has made up, from 0 to 1.
     pub fraction: f64,
@@ -64,7 +64,7 @@ impl CatchUp {
         elapsed: Duration,
         report: &Report,
         source: &Source,
-    ) -> Result<Progress, Error> {
+    ) -> Result<CatchUpProgress, Error> {
         if self.started_at != report.daemon.started_at {
             *self = CatchUp { started_at: report.daemon.started_at.clone(), ..CatchUp::default() };
         }
@@ -109,7 +109,7 @@ impl Tracker {
         report: &Report,
         source: &Source,
         unit: Unit,
-    ) -> Progress {
+    ) -> CatchUpProgress {
         let lag = Lag::of(report, source);
         let is_stuck = report.stuck_shards().next().is_some();
         let runs = source.condition.is(Status::Running) && !is_stuck;
@@ -139,7 +139,11 @@ impl Tracker {
         let left = lag.known().map_or(1.0, |it| it as f64 / self.largest.max(1) as f64);
         let done = snapshots.map_or(1.0 - left, Snapshots::fraction);
         let fraction = if is_caught_up { 1.0 } else { done.min(0.99) };
-        Progress { is_caught_up, fraction, line: format!("{}: lag {lag}, {outlook}", source.key) }
+        CatchUpProgress {
+            is_caught_up,
+            fraction,
+            line: format!("{}: lag {lag}, {outlook}", source.key),
+        }
     }
 
     fn reaches_wal_mark(&mut self, now: Duration, source: &Source, is_fresh: bool) -> bool {
@@ -186,7 +190,7 @@ mod tests {
     use super::super::fixture::{capture, mirror, report, set, snapshotting, source};
     use super::*;
 
-    fn feed(wait: &mut CatchUp, second: u64, report: &Report) -> Result<Progress, Error> {
+    fn feed(wait: &mut CatchUp, second: u64, report: &Report) -> Result<CatchUpProgress, Error> {
         wait.handle_source(Duration::from_secs(second), report, &report.sources[0])
     }
 
@@ -249,7 +253,7 @@ mod tests {
             assert_eq!(caught_up_at(source), Some(20), "{stage}");
         }
         let progress = feed(&mut CatchUp::default(), 5, &report([snapshotting("reading")]));
-        let Progress { line, fraction, .. } = progress.unwrap();
+        let CatchUpProgress { line, fraction, .. } = progress.unwrap();
         assert!(line.ends_with("2 of 3 tables done, 1,500 rows, 250 rows/s, ETA 10s"), "{line}");
         assert_eq!(fraction, 0.375);
     }

@@ -13,7 +13,7 @@ use ureq::Agent;
 use ureq::http::Request;
 
 use super::model::{Destination, Report, Text};
-use super::target::{Address, TOKEN_VARIABLE, Target, TargetArgs};
+use super::target::{AdminAddress, DaemonTarget, TOKEN_VARIABLE, TargetArgs};
 use super::{Error, tls, unix};
 use crate::cli::Exit;
 use crate::http_client;
@@ -28,9 +28,9 @@ const MAX_REPLY_BYTES: u64 = 128 << 20;
 /// A renewed lag must be clearly younger than the wait, although the clocks round to milliseconds.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
-pub(super) struct Client {
+pub(super) struct DaemonClient {
     agent: Agent,
-    target: Target,
+    target: DaemonTarget,
     reads_need_token: Cell<bool>,
 }
 
@@ -45,27 +45,27 @@ struct Done {
     done: Text,
 }
 
-impl Client {
-    pub fn new(args: &TargetArgs) -> Result<Client, Error> {
-        Client::to(args.resolve()?)
+impl DaemonClient {
+    pub fn new(args: &TargetArgs) -> Result<DaemonClient, Error> {
+        DaemonClient::to(args.resolve()?)
     }
 
     /// A client of another member of the daemon's group.
-    pub fn member(&self, address: &str) -> Result<Client, Error> {
-        Client::to(self.target.member(address)?)
+    pub fn member(&self, address: &str) -> Result<DaemonClient, Error> {
+        DaemonClient::to(self.target.member(address)?)
     }
 
-    fn to(target: Target) -> Result<Client, Error> {
+    fn to(target: DaemonTarget) -> Result<DaemonClient, Error> {
         let config = http_client::config(REQUEST_TIMEOUT, false);
         let agent = match &target.address {
             it if it.is_tls() => tls::agent(config, &target.trusted).map_err(Error::usage)?,
-            Address::Url(_) => config.into(),
-            Address::Unix(path) => unix::agent(config, path),
+            AdminAddress::Url(_) => config.into(),
+            AdminAddress::Unix(path) => unix::agent(config, path),
         };
-        Ok(Client { agent, target, reads_need_token: Cell::new(false) })
+        Ok(DaemonClient { agent, target, reads_need_token: Cell::new(false) })
     }
 
-    pub fn address(&self) -> &Address {
+    pub fn address(&self) -> &AdminAddress {
         &self.target.address
     }
 
@@ -138,8 +138,8 @@ impl Client {
         timeout: Duration,
     ) -> Result<(u16, Vec<u8>), Error> {
         let base = match self.address() {
-            Address::Url(url) => url.as_str(),
-            Address::Unix(_) => "http://localhost",
+            AdminAddress::Url(url) => url.as_str(),
+            AdminAddress::Unix(_) => "http://localhost",
         };
         let mut request = Request::builder().uri(format!("{base}{path}"));
         if let Ok((token, _)) = &self.target.token

@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::Error;
-use super::client::Client;
+use super::client::DaemonClient;
 use super::model::{Report, Routed, Source, Text};
 use super::tables::span;
 use super::target::TargetArgs;
@@ -102,7 +102,7 @@ fn through(text: &str) -> Result<Through, String> {
 
 /// Sends a command without a body.
 pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
-    let client = Client::new(&args.target)?;
+    let client = DaemonClient::new(&args.target)?;
     let (status, _) = client.status(None)?;
     let before = status.source(&args.source)?;
     let exit =
@@ -118,7 +118,7 @@ pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
 }
 
 pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
-    let client = Client::new(&args.target)?;
+    let client = DaemonClient::new(&args.target)?;
     client.status(None)?.0.source(&args.source)?;
     let body = json!({"table": args.table.to_string(), "where": args.condition});
     let (table, begun) = (Text::from(args.table.to_string()), Instant::now());
@@ -130,7 +130,7 @@ pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
-    let (client, key) = (Client::new(&args.source.target)?, &args.source.source);
+    let (client, key) = (DaemonClient::new(&args.source.target)?, &args.source.source);
     let (status, _) = client.status(None)?;
     let loss = Loss::of(&status, status.source(key)?, args.oldest, args.through)?;
     if !args.yes {
@@ -154,7 +154,7 @@ fn oldest_held(source: &Source) -> Option<Lsn> {
 /// Sends a command and waits until status shows its effect, so that a `tidegate status` that
 /// follows does not report the earlier state.
 fn send(
-    client: &Client,
+    client: &DaemonClient,
     (source, is_json): (&str, bool),
     command: &str,
     body: &str,

@@ -6,7 +6,7 @@ use indicatif::HumanCount;
 use serde::Deserialize;
 
 use super::model::Text;
-use super::tables::Table;
+use super::tables::TextTable;
 
 const MAX_MEMBERS: usize = 100;
 /// The topics and routed sources that are listed for one owner.
@@ -80,7 +80,7 @@ impl Group {
         members
     }
 
-    pub fn members(&self) -> Table {
+    pub fn members(&self) -> TextTable {
         let row = |it: &Member| {
             let differs: Vec<&str> = it.disagrees.iter().map(|source| &**source).collect();
             let notes = [
@@ -94,11 +94,11 @@ impl Group {
         };
         let mut rows: Vec<_> = self.by_name().into_iter().take(MAX_MEMBERS).map(row).collect();
         rows.extend(more(self.members.len(), MAX_MEMBERS).map(|text| vec![text]));
-        Table { head: &["MEMBER", "UNITS", "VERSION", "ADMIN", "HOME", "NOTE"], rows }
+        TextTable { head: &["MEMBER", "UNITS", "VERSION", "ADMIN", "HOME", "NOTE"], rows }
     }
 
     /// Who owns the units of one source, or of all. Those without an owner come first.
-    pub fn owners(&self, only: Option<&Text>) -> Table {
+    pub fn owners(&self, only: Option<&Text>) -> TextTable {
         let members = self.by_name().into_iter().take(MAX_MEMBERS);
         let owners = members.map(|member| (&*member.name, &member.owns));
         let is_shown = |it: &&Owned| only.is_none_or(|key| *key == it.source);
@@ -114,7 +114,7 @@ impl Group {
             }));
             rows.extend(more(owns.len(), MAX_ROWS_PER_OWNER).map(|text| vec![cut(owner), text]));
         }
-        Table { head: &["OWNER", "SOURCE", "PARTITIONS"], rows }
+        TextTable { head: &["OWNER", "SOURCE", "PARTITIONS"], rows }
     }
 }
 

@@ -8,10 +8,10 @@ use clap::Args;
 use serde_json::Value;
 
 use super::Error;
-use super::client::Client;
+use super::client::DaemonClient;
 use super::target::TargetArgs;
 use crate::cli::Exit;
-use crate::ops::exit::Failure;
+use crate::ops::exit::CommandFailure;
 use crate::ops::running_source::RunningSource;
 use crate::status::Status;
 use crate::status::reason::STATE_LOCKED;
@@ -37,7 +37,7 @@ pub(in crate::cli) struct DaemonFlags {
 
 /// One source of a daemon.
 pub(in crate::cli) struct SourceHandle {
-    client: Client,
+    client: DaemonClient,
     key: String,
     opened_at: Instant,
 }
@@ -48,11 +48,11 @@ impl SourceHandle {
         key: &str,
         config: &Path,
         flags: &DaemonFlags,
-    ) -> Result<Box<dyn RunningSource>, Failure> {
+    ) -> Result<Box<dyn RunningSource>, CommandFailure> {
         let DaemonFlags { admin, token_file, ca_file } = flags.clone();
         let config = admin.is_none().then(|| config.to_owned());
         let target = TargetArgs { config, admin, token_file, ca_file };
-        let client = Client::new(&target).map_err(failure)?;
+        let client = DaemonClient::new(&target).map_err(failure)?;
         Ok(Box::new(SourceHandle { client, key: key.to_owned(), opened_at: Instant::now() }))
     }
 }
@@ -60,7 +60,7 @@ impl SourceHandle {
 impl RunningSource for SourceHandle {
     /// The source's object in `/status`. An idle mirror also polls at once, unless it has done so
     /// since the handle was made, so that a cutover does not wait for `idle_interval`.
-    fn status(&self) -> Result<Value, Failure> {
+    fn status(&self) -> Result<Value, CommandFailure> {
         let status = self.client.renewing_status(self.opened_at.elapsed(), None);
         let (report, body) = status.map_err(failure)?;
         report.source(&self.key).map_err(failure)?;
@@ -72,7 +72,7 @@ impl RunningSource for SourceHandle {
 
     /// Whether the daemon has the source, and it is neither paused nor stopped. A start is
     /// awaited, because a source that a repair has left stopped passes through one.
-    fn is_running(&self) -> Result<bool, Failure> {
+    fn is_running(&self) -> Result<bool, CommandFailure> {
         let started = Instant::now();
         loop {
             let (report, _) = self.client.status(None).map_err(failure)?;
@@ -91,7 +91,7 @@ impl RunningSource for SourceHandle {
         }
     }
 
-    fn await_command(&self, command: &str, limit: Duration) -> Result<(), Failure> {
+    fn await_command(&self, command: &str, limit: Duration) -> Result<(), CommandFailure> {
         let started = Instant::now();
         loop {
             let is_last = started.elapsed() > limit;
@@ -102,12 +102,12 @@ impl RunningSource for SourceHandle {
         }
     }
 
-    fn command(&self, command: &str) -> Result<(), Failure> {
+    fn command(&self, command: &str) -> Result<(), CommandFailure> {
         self.client.command(&self.key, command, "").map(drop).map_err(failure)
     }
 }
 
-fn failure(error: Error) -> Failure {
+fn failure(error: Error) -> CommandFailure {
     let exit = match &error {
         Error::Config(_) => Exit::Usage,
         Error::Unreachable(_) => Exit::Peer,

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::Error;
-use super::catch_up::{CatchUp, Progress};
+use super::catch_up::{CatchUp, CatchUpProgress};
 use super::group::{Group, Member};
 use super::model::{Report, Source, Text};
 use crate::cli::Exit;
@@ -22,7 +22,7 @@ const MAX_NAMED: usize = 10;
 pub(super) struct Owners(Vec<CatchUp>);
 
 /// The answer of a daemon, or why there is none.
-pub(super) type Answer<'a> = Result<&'a Report, &'a str>;
+pub(super) type DaemonAnswer<'a> = Result<&'a Report, &'a str>;
 
 /// A member that has its lease and the source.
 struct Witness<'a> {
@@ -39,12 +39,13 @@ impl Owners {
         &mut self,
         elapsed: Duration,
         first: &Report,
-        others: &[Answer<'_>],
+        others: &[DaemonAnswer<'_>],
         sources: &[Source],
-    ) -> Result<Vec<Progress>, Error> {
+    ) -> Result<Vec<CatchUpProgress>, Error> {
         check_group(first, others)?;
         self.0.resize_with(1 + others.len(), CatchUp::default);
-        let answers: Vec<Answer<'_>> = [Ok(first)].into_iter().chain(others.to_vec()).collect();
+        let answers: Vec<DaemonAnswer<'_>> =
+            [Ok(first)].into_iter().chain(others.to_vec()).collect();
         let progress = |source: &Source| match source.units {
             Some(_) if source.whole.is_none() => {
                 self.judge_shared(elapsed, first, &answers, source)
@@ -58,9 +59,9 @@ impl Owners {
         &mut self,
         elapsed: Duration,
         first: &Report,
-        answers: &[Answer<'_>],
+        answers: &[DaemonAnswer<'_>],
         source: &Source,
-    ) -> Result<Progress, Error> {
+    ) -> Result<CatchUpProgress, Error> {
         let key = &source.key;
         let witnesses = witnesses(answers, key);
         let mut parts = Vec::new();
@@ -71,7 +72,7 @@ impl Owners {
             }
             parts.push(part);
         }
-        let waiting = |why: String| Progress {
+        let waiting = |why: String| CatchUpProgress {
             is_caught_up: false,
             fraction: 0.0,
             line: format!("{key}: {why}"),
@@ -93,7 +94,7 @@ impl Owners {
     }
 }
 
-fn check_group(first: &Report, others: &[Answer<'_>]) -> Result<(), Error> {
+fn check_group(first: &Report, others: &[DaemonAnswer<'_>]) -> Result<(), Error> {
     for other in others.iter().flatten() {
         // A member that has just started shows its shared sources before its group.
         let is_shared = |it: &Report| it.sources.iter().any(|source| source.units.is_some());
@@ -111,8 +112,8 @@ fn check_group(first: &Report, others: &[Answer<'_>]) -> Result<(), Error> {
     Ok(())
 }
 
-fn witnesses<'a>(answers: &[Answer<'a>], key: &Text) -> Vec<Witness<'a>> {
-    let witness = |(place, answer): (usize, &Answer<'a>)| {
+fn witnesses<'a>(answers: &[DaemonAnswer<'a>], key: &Text) -> Vec<Witness<'a>> {
+    let witness = |(place, answer): (usize, &DaemonAnswer<'a>)| {
         let report: &'a Report = answer.ok()?;
         let group = report.group.as_ref().filter(|it| it.has_lease && it.own().is_some())?;
         let source = report.sources.iter().find(|it| it.key == *key)?;
@@ -127,7 +128,7 @@ fn owners<'a>(group: &'a Group, key: &'a Text) -> impl Iterator<Item = &'a Membe
 
 /// Why the witnesses do not speak for all units yet. Fails if they never will.
 fn uncovered(
-    answers: &[Answer<'_>],
+    answers: &[DaemonAnswer<'_>],
     witnesses: &[Witness<'_>],
     key: &Text,
 ) -> Result<Option<String>, Error> {
@@ -184,7 +185,7 @@ mod tests {
     }
 
     /// The outcome after ten seconds with the same answers.
-    fn wait(first: &Report, others: &[Answer<'_>]) -> Result<Progress, String> {
+    fn wait(first: &Report, others: &[DaemonAnswer<'_>]) -> Result<CatchUpProgress, String> {
         let mut wait = Owners::default();
         let mut round = |second| {
             let all =
@@ -195,8 +196,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_waits(first: &Report, others: &[Answer<'_>], words: &str) {
-        let Progress { is_caught_up, line, .. } = wait(first, others).unwrap();
+    fn assert_waits(first: &Report, others: &[DaemonAnswer<'_>], words: &str) {
+        let CatchUpProgress { is_caught_up, line, .. } = wait(first, others).unwrap();
         assert!(!is_caught_up && line.contains(words), "{line}");
     }
 

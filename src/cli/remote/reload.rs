@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::Error;
-use super::client::Client;
+use super::client::DaemonClient;
 use super::model::Text;
 use super::target::TargetArgs;
 use crate::cli::{Exit, report};
@@ -20,7 +20,7 @@ pub(in crate::cli) struct ReloadArgs {
 }
 
 pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
-    let client = Client::new(&args.target)?;
+    let client = DaemonClient::new(&args.target)?;
     // A mistaken address gets neither the command nor the token.
     client.status(None)?;
     let (outcome, body) = client.reload()?;

@@ -6,7 +6,7 @@ use indicatif::HumanCount;
 use serde::Deserialize;
 
 use super::model::{Source, Text};
-use super::tables::{Table, span};
+use super::tables::{TextTable, span};
 
 /// `capture.snapshots` in `/status`.
 #[derive(Debug, Default, Deserialize)]
@@ -91,7 +91,7 @@ impl Progress {
 }
 
 /// For each source the totals of its tables, if it has several, and then at most `most` tables.
-pub(super) fn table<'s>(sources: impl IntoIterator<Item = &'s Source>, most: usize) -> Table {
+pub(super) fn table<'s>(sources: impl IntoIterator<Item = &'s Source>, most: usize) -> TextTable {
     let mut rows = Vec::new();
     for source in sources {
         let Some(all) = source.capture.as_ref().map(|it| &it.snapshots) else { continue };
@@ -108,14 +108,14 @@ pub(super) fn table<'s>(sources: impl IntoIterator<Item = &'s Source>, most: usi
             push(it.table.to_string(), it.stage.to_string(), &it.progress, condition);
         }
     }
-    Table {
+    TextTable {
         head: &["SOURCE", "SNAPSHOT", "STAGE", "ROWS", "~TOTAL", "RATE", "~ETA", "WHERE"],
         rows,
     }
 }
 
 /// The same as a part of an overview: a few tables of each source whose snapshots are not done.
-pub(super) fn overview(sources: &[Source]) -> Table {
+pub(super) fn overview(sources: &[Source]) -> TextTable {
     table(sources.iter().filter(|it| Snapshots::unfinished(it).is_some()), 3)
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use super::client::Client;
+use super::client::DaemonClient;
 use super::model::{Condition, Report, Source};
-use super::tables::{self, Table};
+use super::tables::{self, TextTable};
 use super::target::TargetArgs;
 use super::{Error, snapshots, wait};
 use crate::cli::{Exit, report};
@@ -42,7 +42,7 @@ pub(in crate::cli) struct StatusArgs {
 }
 
 pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
-    let (client, key) = (Client::new(&args.target)?, args.source.as_deref());
+    let (client, key) = (DaemonClient::new(&args.target)?, args.source.as_deref());
     let members = args.member.iter().map(|address| client.member(address));
     let members = members.collect::<Result<Vec<_>, _>>()?;
     let (status, body) = match args.wait_caught_up {
@@ -84,7 +84,7 @@ fn json(body: &[u8], key: Option<&str>) -> String {
     report::printable_json(&status)
 }
 
-fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> String {
+fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> String {
     let only = sources.first().filter(|_| details.is_some()).map(|source| &source.key);
     let more = details.as_ref().map_or(0, |it| it.rows.len().saturating_sub(MAX_DETAILS));
     details.iter_mut().for_each(|it| it.rows.truncate(MAX_DETAILS));
@@ -93,7 +93,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<Table>) -> Stri
         None => snapshots::overview(sources),
     };
     let shown = [tables::sources(status, sources), tables::backlogs(sources), snapshots];
-    let block = |it: Table| {
+    let block = |it: TextTable| {
         (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
     };
     let mut blocks =

@@ -16,19 +16,19 @@ use crate::status::reason::STANDBY;
 /// Further findings of a source with the same reason are only counted.
 const FINDINGS_PER_REASON: usize = 3;
 
-pub(super) struct Table {
+pub(super) struct TextTable {
     pub head: &'static [&'static str],
     pub rows: Vec<Vec<String>>,
 }
 
 /// A condition that an operator should know of.
-pub(super) struct Problem {
+pub(super) struct ShownProblem {
     pub title: String,
     pub seen: String,
     pub advice: String,
 }
 
-pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
+pub(super) fn sources(report: &Report, sources: &[Source]) -> TextTable {
     let row = |source: &Source| {
         let is_here = source.whole.is_some() || !source.units.is_some_and(Units::is_elsewhere);
         let figure = |text: String| if is_here { text } else { "-".to_owned() };
@@ -52,12 +52,12 @@ pub(super) fn sources(report: &Report, sources: &[Source]) -> Table {
         Some(_) => &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS", "OWNED"],
         None => &["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS"],
     };
-    Table { head, rows: sources.iter().map(row).collect() }
+    TextTable { head, rows: sources.iter().map(row).collect() }
 }
 
 /// The mirrors that are behind, and the captures whose slot nears its limit. The columns with a `~`
 /// are estimates.
-pub(super) fn backlogs(sources: &[Source]) -> Table {
+pub(super) fn backlogs(sources: &[Source]) -> TextTable {
     let behind = sources.iter().filter(|it| it.totals.lag_messages > Some(0));
     let behind = behind.filter(|it| it.totals.backlog.lag_seconds.is_some());
     let slots = sources.iter().filter_map(|it| {
@@ -67,11 +67,11 @@ pub(super) fn backlogs(sources: &[Source]) -> Table {
     let rows = behind.map(|it| (it, cells(&it.totals.backlog))).chain(slots);
     let rows = rows.map(|(it, cells)| [it.key.to_string()].into_iter().chain(cells));
     let head = &["BEHIND", "AGE", "~SIZE", "~ETA", "~HEADROOM"];
-    Table { head, rows: rows.map(Iterator::collect).collect() }
+    TextTable { head, rows: rows.map(Iterator::collect).collect() }
 }
 
 /// The bytes on the wire since the daemon started, their current rates, and what gateways save.
-pub(super) fn traffic(report: &Report) -> Table {
+pub(super) fn traffic(report: &Report) -> TextTable {
     let per_second = |bytes: f64| format!("{}/s", HumanBytes(bytes as u64));
     let has_gateway = report.has_gateway();
     let rows = report.clusters.iter().map(|cluster| {
@@ -98,7 +98,7 @@ pub(super) fn traffic(report: &Report) -> Table {
         true => &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING", "RATIO", "SAVED"],
         false => &["CLUSTER", "SENT", "RECEIVED", "SENDING", "RECEIVING"],
     };
-    Table { head, rows: rows.collect() }
+    TextTable { head, rows: rows.collect() }
 }
 
 /// The age, the size, the ETA and the retention headroom.
@@ -111,7 +111,7 @@ fn cells(it: &Backlog) -> [String; 4] {
 
 /// The partitions of a mirror: first those that do not run, then those nearest to a loss, then
 /// those furthest behind.
-pub(super) fn partitions(report: &Report, source: &Source) -> Table {
+pub(super) fn partitions(report: &Report, source: &Source) -> TextTable {
     let age = Lag::of(report, source).age;
     let mut feeds: Vec<_> = source.feeds.iter().collect();
     let rank = |feed: &&Feed| {
@@ -151,10 +151,10 @@ pub(super) fn partitions(report: &Report, source: &Source) -> Table {
         "~ETA",
         "~HEADROOM",
     ];
-    Table { head, rows: rows.collect() }
+    TextTable { head, rows: rows.collect() }
 }
 
-pub(super) fn destinations(destinations: &[Destination]) -> Table {
+pub(super) fn destinations(destinations: &[Destination]) -> TextTable {
     let row = |it: &Destination| {
         vec![
             it.topic.to_string(),
@@ -166,10 +166,10 @@ pub(super) fn destinations(destinations: &[Destination]) -> Table {
         ]
     };
     let head = &["DESTINATION", "STATE", "BREAKER", "MESSAGES", "WAITING", "LAST ERROR"];
-    Table { head, rows: destinations.iter().map(row).collect() }
+    TextTable { head, rows: destinations.iter().map(row).collect() }
 }
 
-pub(super) fn shards(report: &Report) -> Table {
+pub(super) fn shards(report: &Report) -> TextTable {
     let rows = report.shards.iter().map(|it| {
         vec![
             it.shard.to_string(),
@@ -183,12 +183,12 @@ pub(super) fn shards(report: &Report) -> Table {
         ]
     });
     let head = &["SHARD", "STATE", "CPU", "I/O", "FEEDS", "BUFFERS", "MAX TURN", "FAILED SAVES"];
-    Table { head, rows: rows.collect() }
+    TextTable { head, rows: rows.collect() }
 }
 
 /// The stuck shards, whose sources show out-of-date figures.
-pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = Problem> {
-    report.stuck_shards().map(|it| Problem {
+pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = ShownProblem> {
+    report.stuck_shards().map(|it| ShownProblem {
         title: format!("shard {}: Error (shard_stuck)", it.shard),
         seen: format!(
             "its event loop has not run for {:.0} s, so the figures of its sources are out of date",
@@ -199,7 +199,7 @@ pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = Problem> {
 }
 
 /// The source's own condition, its findings, and the first partition for each other reason.
-pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
+pub(super) fn problems(report: &Report, source: &Source) -> Vec<ShownProblem> {
     let mut feeds: BTreeMap<&str, (String, &Condition, usize)> = BTreeMap::new();
     for feed in &source.feeds {
         let subject =
@@ -237,17 +237,17 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<Problem> {
         title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
         title.extend((count > 1).then(|| format!(" and {} more", count - 1)));
         let seen = it.detail.strip_suffix(&format!("{TO_DO}{}", it.advice)).unwrap_or(&it.detail);
-        Problem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
+        ShownProblem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
     };
     parts.into_iter().map(problem).chain(outcomes(report, source)).collect()
 }
 
 /// The messages that did not reach their destination as configured.
-pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<Problem> {
+pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<ShownProblem> {
     let problem = |Outcome { name, reason, count, last_at, last_cause, advice }: &Outcome| {
         let mut title = format!("{}: {count} {} ({reason})", source.key, name.replace('_', "-"));
         title.extend(report.age(last_at).map(|age| format!(", the last {} ago", span(age))));
-        Problem { title, seen: last_cause.to_string(), advice: advice.to_string() }
+        ShownProblem { title, seen: last_cause.to_string(), advice: advice.to_string() }
     };
     source.routed().into_iter().flat_map(|it| &it.outcomes).map(problem).collect()
 }
@@ -263,7 +263,7 @@ fn is_standby(condition: &Condition) -> bool {
     *condition.reason == *STANDBY.code
 }
 
-impl Problem {
+impl ShownProblem {
     /// The lines below the title.
     pub fn details(&self) -> impl Iterator<Item = String> {
         let parts = [("seen: ", &self.seen), ("to do:", &self.advice)];

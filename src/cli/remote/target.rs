@@ -35,7 +35,7 @@ pub(super) struct TargetArgs {
 
 /// Where the admin interface listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Address {
+pub(super) enum AdminAddress {
     /// Without a final slash.
     Url(String),
     Unix(PathBuf),
@@ -43,20 +43,20 @@ pub(super) enum Address {
 
 /// A daemon to talk to.
 #[derive(Debug)]
-pub(super) struct Target {
-    pub address: Address,
+pub(super) struct DaemonTarget {
+    pub address: AdminAddress,
     pub trusted: Trusted,
     /// The token and its origin, or why there is none. Reads on loopback need no token.
     pub token: Result<(Secret, String), String>,
 }
 
 impl TargetArgs {
-    pub fn resolve(&self) -> Result<Target, Error> {
+    pub fn resolve(&self) -> Result<DaemonTarget, Error> {
         let (address, trusted, configured) = match (&self.config, &self.admin) {
             (Some(path), _) => from_config(path)?,
             (None, admin) => {
                 let text = admin.as_deref().unwrap_or_default();
-                let address = Address::parse_with(text, self.ca_file.is_some());
+                let address = AdminAddress::parse_with(text, self.ca_file.is_some());
                 let address = address.map_err(|why| Error::usage(format!("--admin {why}")))?;
                 (address, Trusted::Host(None), Err("none is given".to_owned()))
             }
@@ -75,24 +75,24 @@ impl TargetArgs {
             },
         };
         let trusted = self.ca_file.clone().map_or(trusted, Trusted::Authorities);
-        Ok(Target { address, trusted, token })
+        Ok(DaemonTarget { address, trusted, token })
     }
 }
 
-impl Target {
+impl DaemonTarget {
     /// Another daemon with the same token, at an address that the operator has given.
-    pub fn member(&self, address: &str) -> Result<Target, Error> {
-        let address = Address::parse_with(address, self.address.is_tls());
+    pub fn member(&self, address: &str) -> Result<DaemonTarget, Error> {
+        let address = AdminAddress::parse_with(address, self.address.is_tls());
         let address = address.map_err(|why| Error::usage(format!("--member {why}")))?;
         let trusted = match self.trusted.clone() {
             Trusted::Certificate(chain) => Trusted::Host(Some(chain)),
             other => other,
         };
-        Ok(Target { address, trusted, token: self.token.clone() })
+        Ok(DaemonTarget { address, trusted, token: self.token.clone() })
     }
 }
 
-fn from_config(path: &Path) -> Result<(Address, Trusted, Result<Secret, String>), Error> {
+fn from_config(path: &Path) -> Result<(AdminAddress, Trusted, Result<Secret, String>), Error> {
     let file = config::iggy_connectors::unmarked(path).unwrap_or(path).display();
     let Some(access) = config::read_admin_access(path).map_err(Error::Config)? else {
         return Err(Error::usage(format!(
@@ -101,14 +101,14 @@ fn from_config(path: &Path) -> Result<(Address, Trusted, Result<Secret, String>)
         )));
     };
     let address = match access.listen {
-        Listen::Unix(path) => Address::Unix(path),
+        Listen::Unix(path) => AdminAddress::Unix(path),
         Listen::Tcp(address) if address.port() == 0 => {
             return Err(Error::usage(format!(
                 "{file} lets the system choose the admin port; pass the address from the \
                  daemon's log to --admin"
             )));
         }
-        Listen::Tcp(address) => Address::tcp(address),
+        Listen::Tcp(address) => AdminAddress::tcp(address),
     };
     let token = match access.token {
         Ok(token) => token.ok_or_else(|| {
@@ -132,32 +132,32 @@ fn checked(text: String, origin: String) -> Result<(Secret, String), String> {
     }
 }
 
-impl Address {
+impl AdminAddress {
     pub fn is_tls(&self) -> bool {
-        matches!(self, Address::Url(url) if !url.to_ascii_lowercase().starts_with("http:"))
+        matches!(self, AdminAddress::Url(url) if !url.to_ascii_lowercase().starts_with("http:"))
     }
 
-    fn with_tls(self) -> Address {
+    fn with_tls(self) -> AdminAddress {
         match self {
-            Address::Url(url) => Address::Url(url.replacen("http:", "https:", 1)),
+            AdminAddress::Url(url) => AdminAddress::Url(url.replacen("http:", "https:", 1)),
             unix => unix,
         }
     }
 
     /// An address without a scheme is one of HTTPS if `prefers_tls`.
-    fn parse_with(text: &str, prefers_tls: bool) -> Result<Address, String> {
-        let address = Address::parse(text)?;
+    fn parse_with(text: &str, prefers_tls: bool) -> Result<AdminAddress, String> {
+        let address = AdminAddress::parse(text)?;
         Ok(if prefers_tls && !text.contains("://") { address.with_tls() } else { address })
     }
 
     /// The error does not quote `text`, which may hold a password.
-    fn parse(text: &str) -> Result<Address, String> {
+    fn parse(text: &str) -> Result<AdminAddress, String> {
         let path = text.strip_prefix("unix:").or(text.starts_with('/').then_some(text));
         if let Some(path) = path.filter(|path| !path.is_empty()) {
-            return Ok(Address::Unix(path.into()));
+            return Ok(AdminAddress::Unix(path.into()));
         }
         if let Ok(address) = text.parse() {
-            return Ok(Address::tcp(address));
+            return Ok(AdminAddress::tcp(address));
         }
         if text.contains('@') {
             return Err("has a user or password; pass the token with --token-file".to_owned());
@@ -172,33 +172,33 @@ impl Address {
                 && (has_default_port || uri.port_u16().is_some())
         });
         match is_valid && !url.contains(['?', '#']) {
-            true => Ok(Address::Url(url.trim_end_matches('/').to_owned())),
+            true => Ok(AdminAddress::Url(url.trim_end_matches('/').to_owned())),
             false => Err(format!("is not an address; {ADDRESS_FORMS}")),
         }
     }
 
     /// A wildcard address is reached over loopback.
-    fn tcp(mut address: SocketAddr) -> Address {
+    fn tcp(mut address: SocketAddr) -> AdminAddress {
         match address.ip().to_canonical() {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
             _ => {}
         }
-        Address::Url(format!("http://{address}"))
+        AdminAddress::Url(format!("http://{address}"))
     }
 }
 
 /// The address that `--admin` makes of `text`, as messages show it. Public for the fuzz target.
 #[doc(hidden)]
 pub fn parse_admin_address(text: &str) -> Result<String, String> {
-    Address::parse(text).map(|address| address.to_string())
+    AdminAddress::parse(text).map(|address| address.to_string())
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for AdminAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Url(url) => f.write_str(url),
-            Address::Unix(path) => write!(f, "unix:{}", path.display()),
+            AdminAddress::Url(url) => f.write_str(url),
+            AdminAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -221,7 +221,7 @@ mod tests {
             ("unix:/run/a b", "unix:/run/a b"),
             ("/run/a", "unix:/run/a"),
         ] {
-            assert_eq!(Address::parse(text).map(|it| it.to_string()).as_deref(), Ok(shown));
+            assert_eq!(AdminAddress::parse(text).map(|it| it.to_string()).as_deref(), Ok(shown));
         }
         for text in [
             "",
@@ -234,7 +234,7 @@ mod tests {
             "http://gate.invalid/?token=hunter2",
             "http://me:hunter2@gate.invalid",
         ] {
-            assert!(!Address::parse(text).expect_err(text).contains("hunter2"));
+            assert!(!AdminAddress::parse(text).expect_err(text).contains("hunter2"));
         }
     }
 
@@ -246,8 +246,8 @@ mod tests {
             ("a.invalid:81", "b.invalid:81", "http://b.invalid:81"),
         ] {
             let (address, trusted) =
-                (Address::parse(own).unwrap(), Trusted::Certificate("c".into()));
-            let target = Target { address, trusted, token: Err(String::new()) };
+                (AdminAddress::parse(own).unwrap(), Trusted::Certificate("c".into()));
+            let target = DaemonTarget { address, trusted, token: Err(String::new()) };
             let member = target.member(member).ok().unwrap();
             assert_eq!(member.address.to_string(), shown);
             assert!(matches!(member.trusted, Trusted::Host(Some(_))));
@@ -257,8 +257,8 @@ mod tests {
     proptest! {
         #[test]
         fn an_address_reads_back(text in "(http://|unix:)?[a-c0-9:/.@ \\[\\]]{0,12}") {
-            if let Ok(address) = Address::parse(&text) {
-                prop_assert_eq!(Address::parse(&address.to_string()), Ok(address));
+            if let Ok(address) = AdminAddress::parse(&text) {
+                prop_assert_eq!(AdminAddress::parse(&address.to_string()), Ok(address));
             }
         }
     }

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::Error;
-use super::catch_up::Progress;
-use super::client::Client;
+use super::catch_up::CatchUpProgress;
+use super::client::DaemonClient;
 use super::model::Report;
-use super::owners::{Answer, Owners};
+use super::owners::{DaemonAnswer, Owners};
 use crate::cli::{Exit, report};
 
 /// The daemon renews its status this often.
@@ -23,8 +23,8 @@ const BAR_STEPS: u64 = 1000;
 /// Returns the status that shows the sources caught up, and its body. `members` are further daemons
 /// of its group.
 pub(super) fn run(
-    client: &Client,
-    members: &[Client],
+    client: &DaemonClient,
+    members: &[DaemonClient],
     key: Option<&str>,
     timeout: Option<Duration>,
 ) -> Result<(Report, Vec<u8>), Error> {
@@ -37,7 +37,7 @@ pub(super) fn run(
                 let status = if members.is_empty() { status.cover_group() } else { status };
                 let others = members.iter().map(|member| ask(member, elapsed, left()));
                 let others = others.collect::<Result<Vec<_>, _>>()?;
-                let others: Vec<Answer<'_>> =
+                let others: Vec<DaemonAnswer<'_>> =
                     others.iter().map(|it| it.as_ref().map_err(String::as_str)).collect();
                 let sources = status.select(key)?;
                 let progress = wait.handle_reports(elapsed, &status, &others, sources)?;
@@ -47,7 +47,7 @@ pub(super) fn run(
                 (Exit::Findings, progress)
             }
             Err(Error::Unreachable(line)) => {
-                (Exit::Peer, vec![Progress { is_caught_up: false, fraction: 0.0, line }])
+                (Exit::Peer, vec![CatchUpProgress { is_caught_up: false, fraction: 0.0, line }])
             }
             Err(error) => return Err(error),
         };
@@ -64,7 +64,7 @@ pub(super) fn run(
 
 /// A member that does not answer may own nothing, so only other errors end the wait.
 fn ask(
-    member: &Client,
+    member: &DaemonClient,
     elapsed: Duration,
     timeout: Option<Duration>,
 ) -> Result<Result<Report, String>, Error> {
@@ -91,7 +91,7 @@ impl Display {
         }
     }
 
-    fn show(&mut self, elapsed: Duration, progress: &[Progress]) {
+    fn show(&mut self, elapsed: Duration, progress: &[CatchUpProgress]) {
         match self {
             Display::Bars(all, bars) => {
                 bars.resize_with(progress.len(), || all.add(bar()));

@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::cli::confirm::Terminal;
 use crate::cli::remote::{DaemonFlags, SourceHandle};
 use crate::cli::{Exit, report};
-use crate::ops::exit::Stop;
-use crate::ops::rebuild::outcome::Outcome;
+use crate::ops::exit::CommandError;
+use crate::ops::rebuild::outcome::RebuildOutcome;
 use crate::ops::rebuild::tail::Tail;
 use crate::ops::rebuild::{self, RebuildRequest, Rebuilt};
 
@@ -41,7 +41,7 @@ pub struct RebuildArgs {
     pub json: bool,
 }
 
-pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, Stop> {
+pub(crate) fn run(args: &RebuildArgs) -> Result<Exit, CommandError> {
     let request = RebuildRequest {
         config: args.config.clone(),
         source: args.source.clone(),
@@ -62,7 +62,7 @@ fn print(args: &RebuildArgs, rebuilt: &Rebuilt) {
     if args.json {
         let aside: Vec<_> =
             aside.iter().map(|(from, to)| json!({"from": from, "to": to})).collect();
-        let partitions: Vec<_> = outcomes.iter().map(Outcome::json).collect();
+        let partitions: Vec<_> = outcomes.iter().map(RebuildOutcome::json).collect();
         let report = json!({
             "source": args.source,
             "written": names,

@@ -190,7 +190,7 @@ proptest! {
     fn no_error_quotes_the_text(
         text in "(iggy://)?(hunter2|tls|tls_domain|true|h:1|[:@?&=\\[\\]/é\\n]){0,12}",
     ) {
-        if let Err(Words { seen, expected, advice }) = parse(&text) {
+        if let Err(FindingText { seen, expected, advice }) = parse(&text) {
             prop_assert!(![seen, expected, advice].concat().contains(PASSWORD));
         }
     }

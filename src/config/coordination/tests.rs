@@ -1,7 +1,7 @@
 //! Tests of `[coordination]` and of the digests that members compare.
 
 use super::*;
-use crate::config::{Difference, Document, SecretError};
+use crate::config::{ConfigDifference, Document, SecretError};
 
 const FILE: &str = r#"
 [daemon]
@@ -142,7 +142,7 @@ fn the_password_is_read_at_each_login_even_by_commands_that_load_no_credentials(
 
 #[test]
 fn a_reload_and_the_released_reader_refuse_the_table() {
-    let difference = Difference::between(&parse(FILE), &parse(&with("lease = '5s'")));
+    let difference = ConfigDifference::between(&parse(FILE), &parse(&with("lease = '5s'")));
     assert_eq!(difference.fixed, ["coordination.lease"]);
     let errors = crate::config::parse(FILE, "t.toml", &Files(None)).unwrap_err();
     assert!(errors.findings().iter().any(|it| it.key == "coordination"), "{errors}");

@@ -7,19 +7,19 @@
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{Keys, ROOT, Shown, TABLES, Type, Types};
-use super::node::{Entry, Node, Origin};
-use super::{Record, Used};
-use crate::config::reader::{Document, Section, Text};
+use super::keys::{Keys, ROOT, StringDisplay, TABLES, ValueType, ValueTypes};
+use super::node::{ConfigNode, NodeEntry, ValueOrigin};
+use super::{RecordedKeys, Used};
+use crate::config::reader::{Document, ExpandedText, Section};
 use crate::config::secret::{MASK, redacted};
 use crate::config::{Config, ConfigErrors, postgres};
 use crate::secret::Secret;
 
 /// The types of a key that is not described.
-static UNKNOWN: Types = Types(Vec::new());
+static UNKNOWN: ValueTypes = ValueTypes(Vec::new());
 
 /// Reads the document as the daemon does, and returns the plan with its description.
-pub(crate) fn effective(doc: &Document<'_>) -> Result<(Config, Node), ConfigErrors> {
+pub(crate) fn effective(doc: &Document<'_>) -> Result<(Config, ConfigNode), ConfigErrors> {
     effective_with(doc, &TABLES[ROOT])
 }
 
@@ -27,14 +27,14 @@ pub(crate) fn effective(doc: &Document<'_>) -> Result<(Config, Node), ConfigErro
 pub(super) fn effective_with(
     doc: &Document<'_>,
     keys: &Keys,
-) -> Result<(Config, Node), ConfigErrors> {
+) -> Result<(Config, ConfigNode), ConfigErrors> {
     let config = crate::config::read(doc)?;
     let (root, _) = DeTable::parse_recoverable(doc.text());
-    Ok((config, Node::Table(described(&doc.record, &doc.root(root.get_ref()), keys))))
+    Ok((config, ConfigNode::Table(described(&doc.record, &doc.root(root.get_ref()), keys))))
 }
 
 /// The description among `types` that fits the table. Its required words select it, such as `kind`.
-pub(super) fn keys_of(section: &Section<'_>, types: &Types) -> Option<&'static Keys> {
+pub(super) fn keys_of(section: &Section<'_>, types: &ValueTypes) -> Option<&'static Keys> {
     let fits = |keys: &&Keys| {
         keys.iter().filter(|(_, key)| key.required).all(|(name, key)| {
             let words = key.is.words();
@@ -43,27 +43,31 @@ pub(super) fn keys_of(section: &Section<'_>, types: &Types) -> Option<&'static K
         })
     };
     let fitting = types.0.iter().filter_map(|it| match it {
-        Type::Table(name) => TABLES.get(name).filter(fits),
+        ValueType::Table(name) => TABLES.get(name).filter(fits),
         _ => None,
     });
     // Both kinds of mirror have the same `kind`, and differ in their keys.
     fitting.min_by_key(|keys| section.names().filter(|name| !keys.contains_key(*name)).count())
 }
 
-pub(super) fn table(record: &Record, section: &Section<'_>, types: &Types) -> Vec<Entry> {
+pub(super) fn table(
+    record: &RecordedKeys,
+    section: &Section<'_>,
+    types: &ValueTypes,
+) -> Vec<NodeEntry> {
     if let Some(keys) = keys_of(section, types) {
         return described(record, section, keys);
     }
-    let values = if let [Type::Map(values)] = &types.0[..] { values } else { &UNKNOWN };
-    let entry = |key| entry(key, written(record, section, key, values), Origin::File);
+    let values = if let [ValueType::Map(values)] = &types.0[..] { values } else { &UNKNOWN };
+    let entry = |key| entry(key, written(record, section, key, values), ValueOrigin::File);
     names_in_order(section).into_iter().map(entry).collect()
 }
 
 /// The keys of the file, then the defaults, then the absent tables that have defaults.
-fn described(record: &Record, section: &Section<'_>, keys: &Keys) -> Vec<Entry> {
+fn described(record: &RecordedKeys, section: &Section<'_>, keys: &Keys) -> Vec<NodeEntry> {
     // The other keys of a disabled transform are not read.
     if section.value("enabled").and_then(|it| it.get_ref().as_bool()) == Some(false) {
-        return vec![entry("enabled", false.into(), Origin::File)];
+        return vec![entry("enabled", false.into(), ValueOrigin::File)];
     }
     let uses = record.of(section.path());
     let used = |key: &str| uses.iter().find(|(name, _)| name == key).map(|(_, used)| used);
@@ -75,26 +79,26 @@ fn described(record: &Record, section: &Section<'_>, keys: &Keys) -> Vec<Entry> 
             Some(Used::Value(value)) if is_public(types) => value.clone(),
             _ => written(record, section, key, types),
         };
-        entries.push(entry(key, value, Origin::File));
+        entries.push(entry(key, value, ValueOrigin::File));
     }
     for (key, used) in uses.iter().filter(|(key, _)| !section.has(key)) {
         entries.push(match used {
-            Used::Value(value) => entry(key, value.clone(), Origin::Default),
-            Used::Implied(value, note) => entry(key, value.clone(), Origin::Implied(note)),
+            Used::Value(value) => entry(key, value.clone(), ValueOrigin::Default),
+            Used::Implied(value, note) => entry(key, value.clone(), ValueOrigin::Implied(note)),
             Used::Secret | Used::Nothing => continue,
         });
     }
     for (name, key) in keys.iter().filter(|(name, _)| !section.has(name) && used(name).is_none()) {
         let defaults = table(record, &section.empty_table(name), &key.is);
         if !defaults.is_empty() {
-            entries.push(entry(name, Node::Table(defaults), Origin::Default));
+            entries.push(entry(name, ConfigNode::Table(defaults), ValueOrigin::Default));
         }
     }
     entries
 }
 
-fn entry(key: &str, value: Node, origin: Origin) -> Entry {
-    Entry { key: key.to_owned(), value, origin }
+fn entry(key: &str, value: ConfigNode, origin: ValueOrigin) -> NodeEntry {
+    NodeEntry { key: key.to_owned(), value, origin }
 }
 
 /// Tables are ordered as the transforms are, by the position of their key.
@@ -107,27 +111,35 @@ fn names_in_order<'t>(section: &Section<'t>) -> Vec<&'t str> {
     names
 }
 
-fn is_public(types: &Types) -> bool {
-    let is_public_type = |of: &Type| match of {
-        Type::Text(shown) => *shown == Shown::Resolved,
-        Type::Word(_) | Type::Boolean | Type::Integer(..) | Type::Number => true,
-        Type::List(items) => is_public(items),
-        Type::Any | Type::Map(_) | Type::Table(_) => false,
+fn is_public(types: &ValueTypes) -> bool {
+    let is_public_type = |of: &ValueType| match of {
+        ValueType::Text(shown) => *shown == StringDisplay::Resolved,
+        ValueType::Word(_) | ValueType::Boolean | ValueType::Integer(..) | ValueType::Number => {
+            true
+        }
+        ValueType::List(items) => is_public(items),
+        ValueType::Any | ValueType::Map(_) | ValueType::Table(_) => false,
     };
     !types.0.is_empty() && types.0.iter().all(is_public_type)
 }
 
 /// The value that the file has under `key`.
-fn written(record: &Record, section: &Section<'_>, key: &str, types: &Types) -> Node {
+fn written(
+    record: &RecordedKeys,
+    section: &Section<'_>,
+    key: &str,
+    types: &ValueTypes,
+) -> ConfigNode {
     let Some(value) = section.value(key) else { return MASK.into() };
     match value.get_ref() {
-        any if types.0 == [Type::Any] => verbatim(any),
-        DeValue::Table(_) => Node::Table(table(record, &section.table_or_empty(key), types)),
+        any if types.0 == [ValueType::Any] => verbatim(any),
+        DeValue::Table(_) => ConfigNode::Table(table(record, &section.table_or_empty(key), types)),
         DeValue::Array(items) => {
-            let types = if let [.., Type::List(items)] = &types.0[..] { items } else { &UNKNOWN };
-            Node::List(if items.iter().all(|item| item.get_ref().is_table()) {
+            let types =
+                if let [.., ValueType::List(items)] = &types.0[..] { items } else { &UNKNOWN };
+            ConfigNode::List(if items.iter().all(|item| item.get_ref().is_table()) {
                 let tables = section.table_array(key, "").unwrap_or_default();
-                tables.iter().map(|item| Node::Table(table(record, item, types))).collect()
+                tables.iter().map(|item| ConfigNode::Table(table(record, item, types))).collect()
             } else {
                 items.iter().map(|item| scalar(section, key, item, types)).collect()
             })
@@ -136,29 +148,34 @@ fn written(record: &Record, section: &Section<'_>, key: &str, types: &Types) -> 
     }
 }
 
-fn scalar<'t>(section: &Section<'t>, key: &str, value: &Spanned<DeValue<'t>>, of: &Types) -> Node {
+fn scalar<'t>(
+    section: &Section<'t>,
+    key: &str,
+    value: &Spanned<DeValue<'t>>,
+    of: &ValueTypes,
+) -> ConfigNode {
     if !value.get_ref().is_str() {
         return if is_public(of) { verbatim(value.get_ref()) } else { MASK.into() };
     }
     let shown = of.0.iter().find_map(|it| match it {
-        Type::Text(shown) => Some(*shown),
-        Type::Word(_) => Some(Shown::Resolved),
+        ValueType::Text(shown) => Some(*shown),
+        ValueType::Word(_) => Some(StringDisplay::Resolved),
         _ => None,
     });
-    let (Some(shown), Some(Text { value: text, shown: raw })) =
+    let (Some(shown), Some(ExpandedText { value: text, shown: raw })) =
         (shown, section.text_of(key, value))
     else {
         return MASK.into();
     };
     let (text, raw) = (Secret::from(text), Secret::from(raw));
     let visible = match shown {
-        Shown::AsWritten => return verbatim(value.get_ref()),
-        Shown::Resolved => Some(text.expose().to_owned()),
-        Shown::Masked => None,
-        Shown::IggyConnection => masked_iggy_connection(text.expose()),
-        Shown::PostgresConnection => postgres::masked(text.expose()),
-        Shown::Url if text == raw => Some(redacted(text.expose())),
-        Shown::Url => masked_path(&redacted(text.expose())),
+        StringDisplay::AsWritten => return verbatim(value.get_ref()),
+        StringDisplay::Resolved => Some(text.expose().to_owned()),
+        StringDisplay::Masked => None,
+        StringDisplay::IggyConnection => masked_iggy_connection(text.expose()),
+        StringDisplay::PostgresConnection => postgres::masked(text.expose()),
+        StringDisplay::Url if text == raw => Some(redacted(text.expose())),
+        StringDisplay::Url => masked_path(&redacted(text.expose())),
     };
     visible.as_deref().unwrap_or(MASK).into()
 }
@@ -178,24 +195,26 @@ fn masked_path(url: &str) -> Option<String> {
 }
 
 /// The value with its references in place. The TOML parser limits the nesting.
-pub(super) fn verbatim(value: &DeValue<'_>) -> Node {
+pub(super) fn verbatim(value: &DeValue<'_>) -> ConfigNode {
     match value {
-        DeValue::String(text) => Node::Text(text.to_string()),
+        DeValue::String(text) => ConfigNode::Text(text.to_string()),
         DeValue::Boolean(value) => (*value).into(),
         DeValue::Datetime(date) => date.to_string().into(),
         DeValue::Integer(number) => i128::from_str_radix(number.as_str(), number.radix())
-            .map_or_else(|_| MASK.into(), |number| Node::Literal(number.to_string())),
-        DeValue::Float(number) => Node::Literal(number.as_str().trim_start_matches('+').to_owned()),
+            .map_or_else(|_| MASK.into(), |number| ConfigNode::Literal(number.to_string())),
+        DeValue::Float(number) => {
+            ConfigNode::Literal(number.as_str().trim_start_matches('+').to_owned())
+        }
         DeValue::Array(items) => {
-            Node::List(items.iter().map(|it| verbatim(it.get_ref())).collect())
+            ConfigNode::List(items.iter().map(|it| verbatim(it.get_ref())).collect())
         }
         DeValue::Table(table) => {
             let mut members: Vec<_> = table.iter().collect();
             members.sort_by_key(|(name, _)| name.span().start);
             let entries = members.into_iter().map(|(name, value)| {
-                entry(name.get_ref(), verbatim(value.get_ref()), Origin::File)
+                entry(name.get_ref(), verbatim(value.get_ref()), ValueOrigin::File)
             });
-            Node::Table(entries.collect())
+            ConfigNode::Table(entries.collect())
         }
     }
 }

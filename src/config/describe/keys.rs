@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use serde::Deserialize;
 
 /// The keys of one table, by name.
-pub(super) type Keys = BTreeMap<String, Key>;
+pub(super) type Keys = BTreeMap<String, KeyDescription>;
 
 /// The name of the top-level table.
 pub(crate) const ROOT: &str = "root";
@@ -57,7 +57,7 @@ pub(super) static TABLES: LazyLock<BTreeMap<String, Keys>> = LazyLock::new(|| {
     let describe = |key: &str, text: &str| {
         let lender = OUTLINES.get(text.trim_matches('"'));
         let text = lender.map_or(text, |table| table.lines[key].1);
-        let parsed = text.parse::<toml::Value>().and_then(toml::Value::try_into::<Key>);
+        let parsed = text.parse::<toml::Value>().and_then(toml::Value::try_into::<KeyDescription>);
         (key.to_owned(), parsed.unwrap_or_else(|error| panic!("{key} in keys.toml: {error}")))
     };
     let keys = |table: &Outline| -> Keys {
@@ -80,8 +80,8 @@ pub(crate) fn unavailable(table: &str) -> &'static [&'static str] {
 /// The description of one key.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Key {
-    pub is: Types,
+pub(super) struct KeyDescription {
+    pub is: ValueTypes,
     /// Markdown.
     pub about: String,
     /// `None` also for a default that depends on other keys.
@@ -95,26 +95,26 @@ pub(super) struct Key {
 /// The alternatives that a value may be.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(try_from = "String")]
-pub(super) struct Types(pub Vec<Type>);
+pub(super) struct ValueTypes(pub Vec<ValueType>);
 
 /// See `keys.toml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Type {
-    Text(Shown),
+pub(super) enum ValueType {
+    Text(StringDisplay),
     Word(String),
     Boolean,
     Integer(u64, Option<u64>),
     /// Any TOML number.
     Number,
     Any,
-    List(Types),
-    Map(Types),
+    List(ValueTypes),
+    Map(ValueTypes),
     Table(String),
 }
 
 /// How `config show` prints a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum StringDisplay {
     Resolved,
     AsWritten,
     Masked,
@@ -123,54 +123,54 @@ pub(super) enum Shown {
     Url,
 }
 
-impl Types {
+impl ValueTypes {
     /// The enumerated values among them.
     pub fn words(&self) -> Vec<&str> {
         let words = self.0.iter().filter_map(|it| match it {
-            Type::Word(word) => Some(word.as_str()),
+            ValueType::Word(word) => Some(word.as_str()),
             _ => None,
         });
         words.collect()
     }
 }
 
-impl TryFrom<String> for Types {
+impl TryFrom<String> for ValueTypes {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Types, String> {
+    fn try_from(text: String) -> Result<ValueTypes, String> {
         parse(&text).ok_or_else(|| format!("{text:?} is not a type"))
     }
 }
 
-fn parse(text: &str) -> Option<Types> {
+fn parse(text: &str) -> Option<ValueTypes> {
     let between = |open: char, close: char| text.strip_prefix(open)?.strip_suffix(close);
     let one = if let Some(items) = between('[', ']') {
-        Type::List(parse(items)?)
+        ValueType::List(parse(items)?)
     } else if let Some(values) = between('{', '}') {
-        Type::Map(parse(values)?)
+        ValueType::Map(parse(values)?)
     } else if let Some((first, rest)) = text.split_once(" | ") {
-        return Some(Types([parse(first)?.0, parse(rest)?.0].concat()));
+        return Some(ValueTypes([parse(first)?.0, parse(rest)?.0].concat()));
     } else if let Some(word) = between('\'', '\'') {
-        Type::Word(word.to_owned())
+        ValueType::Word(word.to_owned())
     } else if let Some(name) = text.strip_prefix('@') {
-        Type::Table(name.to_owned())
+        ValueType::Table(name.to_owned())
     } else if let Some((low, high)) = text.split_once("..") {
         let high = if high.is_empty() { None } else { Some(high.parse().ok()?) };
-        Type::Integer(low.parse().ok()?, high)
+        ValueType::Integer(low.parse().ok()?, high)
     } else {
         match text {
-            "public" | "duration" => Type::Text(Shown::Resolved),
+            "public" | "duration" => ValueType::Text(StringDisplay::Resolved),
             "size" => return parse("public | 0.."),
-            "verbatim" => Type::Text(Shown::AsWritten),
-            "secret" => Type::Text(Shown::Masked),
-            "iggy_connection" => Type::Text(Shown::IggyConnection),
-            "postgres_connection" => Type::Text(Shown::PostgresConnection),
-            "url" => Type::Text(Shown::Url),
-            "boolean" => Type::Boolean,
-            "number" => Type::Number,
-            "any" => Type::Any,
+            "verbatim" => ValueType::Text(StringDisplay::AsWritten),
+            "secret" => ValueType::Text(StringDisplay::Masked),
+            "iggy_connection" => ValueType::Text(StringDisplay::IggyConnection),
+            "postgres_connection" => ValueType::Text(StringDisplay::PostgresConnection),
+            "url" => ValueType::Text(StringDisplay::Url),
+            "boolean" => ValueType::Boolean,
+            "number" => ValueType::Number,
+            "any" => ValueType::Any,
             _ => return None,
         }
     };
-    Some(Types(vec![one]))
+    Some(ValueTypes(vec![one]))
 }

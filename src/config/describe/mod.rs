@@ -2,9 +2,9 @@
 //! starter file for each kind of source.
 //!
 //! Defaults are defined only in the code that reads each table (the readers), which reports each
-//! default to a [`Record`] as it applies it. `keys.toml` lists the keys that the readers accept,
-//! describes each, and says whether its value may be shown. Tests check that the types, enumerated
-//! values and defaults in `keys.toml` agree with the readers.
+//! default to a [`RecordedKeys`] as it applies it. `keys.toml` lists the keys that the readers
+//! accept, describes each, and says whether its value may be shown. Tests check that the types,
+//! enumerated values and defaults in `keys.toml` agree with the readers.
 
 mod effective;
 pub(crate) mod keys;
@@ -19,10 +19,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 pub(crate) use effective::effective;
-pub(crate) use node::{Entry, Node, Origin};
+pub(crate) use node::{ConfigNode, NodeEntry, ValueOrigin};
 pub(super) use public_digest::public_digests;
 pub(crate) use schema::schema;
-pub(crate) use settings::Settings;
+pub(crate) use settings::SettingDigests;
 
 use super::sources;
 
@@ -30,9 +30,9 @@ use super::sources;
 #[derive(Clone, Debug)]
 pub(super) enum Used {
     /// With this value. Stating it in the file gives the same plan.
-    Value(Node),
+    Value(ConfigNode),
     /// With this default, which the file cannot state without changing the plan, and the reason.
-    Implied(Node, &'static str),
+    Implied(ConfigNode, &'static str),
     /// As a credential.
     Secret,
     /// Not at all, because another key takes its place.
@@ -41,14 +41,14 @@ pub(super) enum Used {
 
 /// What the readers have reported.
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct RecordedKeys {
     /// The uses of keys, by the dotted path of the table.
     uses: RefCell<BTreeMap<String, Vec<(String, Used)>>>,
     /// The digest of each string after its references were replaced, by its offset in the file.
     expansions: RefCell<BTreeMap<usize, settings::Digest>>,
 }
 
-impl Record {
+impl RecordedKeys {
     /// Replaces any earlier use of the key.
     pub fn set(&self, table: &str, key: &str, used: Used) {
         let mut tables = self.uses.borrow_mut();
@@ -75,5 +75,8 @@ pub(crate) fn kinds() -> impl Iterator<Item = &'static str> {
 pub(crate) fn starter(kind: &str, state_dir: &str) -> Option<String> {
     let (_, source) = sources::templates().find(|(name, _)| *name == kind)?;
     let common = include_str!("../sources/templates/common.toml");
-    Some(format!("{}\n{source}", common.replace("\"state\"", &Node::from(state_dir).inline())))
+    Some(format!(
+        "{}\n{source}",
+        common.replace("\"state\"", &ConfigNode::from(state_dir).inline())
+    ))
 }

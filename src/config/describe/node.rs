@@ -9,37 +9,37 @@ use crate::config::value::show_duration;
 
 /// A value of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Node {
+pub(crate) enum ConfigNode {
     /// A string as a file has it: `${` begins a reference.
     Text(String),
     /// A number or a boolean, which TOML and JSON write alike.
     Literal(String),
-    List(Vec<Node>),
-    Table(Vec<Entry>),
+    List(Vec<ConfigNode>),
+    Table(Vec<NodeEntry>),
 }
 
 /// A key of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct NodeEntry {
     pub key: String,
-    pub value: Node,
-    pub origin: Origin,
+    pub value: ConfigNode,
+    pub origin: ValueOrigin,
 }
 
 /// Where a value comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ValueOrigin {
     File,
     Default,
     /// See [`super::Used::Implied`]. It is a comment in TOML, and absent from JSON.
     Implied(&'static str),
 }
 
-impl Node {
+impl ConfigNode {
     /// A table as a TOML document.
     pub fn toml(&self) -> String {
         let mut text = String::new();
-        if let Node::Table(entries) = self {
+        if let ConfigNode::Table(entries) = self {
             write_table(&mut text, "", entries);
         }
         text.trim().to_owned()
@@ -48,10 +48,12 @@ impl Node {
     /// The value as JSON on one line.
     pub fn json(&self) -> String {
         match self {
-            Node::Text(_) | Node::Literal(_) => self.inline(),
-            Node::List(items) => format!("[{}]", join(items.iter().map(Node::json), ",")),
-            Node::Table(entries) => {
-                let member = |it: &Entry| format!("{}:{}", quote(&it.key), it.value.json());
+            ConfigNode::Text(_) | ConfigNode::Literal(_) => self.inline(),
+            ConfigNode::List(items) => {
+                format!("[{}]", join(items.iter().map(ConfigNode::json), ","))
+            }
+            ConfigNode::Table(entries) => {
+                let member = |it: &NodeEntry| format!("{}:{}", quote(&it.key), it.value.json());
                 format!("{{{}}}", join(stated(entries).map(member), ","))
             }
         }
@@ -60,19 +62,22 @@ impl Node {
     /// The value as TOML on one line.
     pub(super) fn inline(&self) -> String {
         match self {
-            Node::Text(text) => quote(text),
-            Node::Literal(text) => text.clone(),
-            Node::List(items) => format!("[{}]", join(items.iter().map(Node::inline), ", ")),
-            Node::Table(entries) => {
-                let member = |it: &Entry| format!("{} = {}", toml_key(&it.key), it.value.inline());
+            ConfigNode::Text(text) => quote(text),
+            ConfigNode::Literal(text) => text.clone(),
+            ConfigNode::List(items) => {
+                format!("[{}]", join(items.iter().map(ConfigNode::inline), ", "))
+            }
+            ConfigNode::Table(entries) => {
+                let member =
+                    |it: &NodeEntry| format!("{} = {}", toml_key(&it.key), it.value.inline());
                 format!("{{ {} }}", join(stated(entries).map(member), ", "))
             }
         }
     }
 }
 
-fn stated(entries: &[Entry]) -> impl Iterator<Item = &Entry> {
-    entries.iter().filter(|entry| !matches!(entry.origin, Origin::Implied(_)))
+fn stated(entries: &[NodeEntry]) -> impl Iterator<Item = &NodeEntry> {
+    entries.iter().filter(|entry| !matches!(entry.origin, ValueOrigin::Implied(_)))
 }
 
 fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
@@ -80,30 +85,30 @@ fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
 }
 
 /// `prefix` is empty for the root, and else the table's dotted path and a dot.
-fn write_table(text: &mut String, prefix: &str, entries: &[Entry]) {
-    let is_table = |entry: &&Entry| matches!(entry.value, Node::Table(_));
+fn write_table(text: &mut String, prefix: &str, entries: &[NodeEntry]) {
+    let is_table = |entry: &&NodeEntry| matches!(entry.value, ConfigNode::Table(_));
     let (tables, values): (Vec<_>, Vec<_>) = entries.iter().partition(is_table);
     if let Some(path) = prefix.strip_suffix('.')
         && (!values.is_empty() || tables.is_empty())
     {
         text.push_str(&format!("\n[{path}]\n"));
     }
-    for Entry { key, value, origin } in values {
+    for NodeEntry { key, value, origin } in values {
         let value = match value {
-            Node::List(items) if matches!(items.first(), Some(Node::Table(_))) => {
-                format!("[\n  {},\n]", join(items.iter().map(Node::inline), ",\n  "))
+            ConfigNode::List(items) if matches!(items.first(), Some(ConfigNode::Table(_))) => {
+                format!("[\n  {},\n]", join(items.iter().map(ConfigNode::inline), ",\n  "))
             }
             other => other.inline(),
         };
         let key = toml_key(key);
         text.push_str(&match origin {
-            Origin::File => format!("{key} = {value}\n"),
-            Origin::Default => format!("{key} = {value}  # default\n"),
-            Origin::Implied(note) => format!("# {key} = {value}  # default; {note}\n"),
+            ValueOrigin::File => format!("{key} = {value}\n"),
+            ValueOrigin::Default => format!("{key} = {value}  # default\n"),
+            ValueOrigin::Implied(note) => format!("# {key} = {value}  # default; {note}\n"),
         });
     }
-    for Entry { key, value, .. } in tables {
-        if let Node::Table(entries) = value {
+    for NodeEntry { key, value, .. } in tables {
+        if let ConfigNode::Table(entries) = value {
             write_table(text, &format!("{prefix}{}.", toml_key(key)), entries);
         }
     }
@@ -124,38 +129,38 @@ fn quote(text: &str) -> String {
 }
 
 /// The string that reads as `text`.
-impl From<&str> for Node {
-    fn from(text: &str) -> Node {
-        Node::Text(text.replace("${", "$${"))
+impl From<&str> for ConfigNode {
+    fn from(text: &str) -> ConfigNode {
+        ConfigNode::Text(text.replace("${", "$${"))
     }
 }
 
-impl From<String> for Node {
-    fn from(text: String) -> Node {
+impl From<String> for ConfigNode {
+    fn from(text: String) -> ConfigNode {
         text.as_str().into()
     }
 }
 
-impl From<bool> for Node {
-    fn from(value: bool) -> Node {
-        Node::Literal(value.to_string())
+impl From<bool> for ConfigNode {
+    fn from(value: bool) -> ConfigNode {
+        ConfigNode::Literal(value.to_string())
     }
 }
 
-impl From<u32> for Node {
-    fn from(value: u32) -> Node {
-        Node::Literal(value.to_string())
+impl From<u32> for ConfigNode {
+    fn from(value: u32) -> ConfigNode {
+        ConfigNode::Literal(value.to_string())
     }
 }
 
-impl From<Duration> for Node {
-    fn from(value: Duration) -> Node {
-        Node::Text(show_duration(value))
+impl From<Duration> for ConfigNode {
+    fn from(value: Duration) -> ConfigNode {
+        ConfigNode::Text(show_duration(value))
     }
 }
 
-impl<T: Into<Node>> From<Vec<T>> for Node {
-    fn from(items: Vec<T>) -> Node {
-        Node::List(items.into_iter().map(Into::into).collect())
+impl<T: Into<ConfigNode>> From<Vec<T>> for ConfigNode {
+    fn from(items: Vec<T>) -> ConfigNode {
+        ConfigNode::List(items.into_iter().map(Into::into).collect())
     }
 }

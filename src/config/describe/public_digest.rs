@@ -11,14 +11,14 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 
 use super::keys::{ROOT, TABLES};
-use super::{Node, Origin, Record, effective};
+use super::{ConfigNode, RecordedKeys, ValueOrigin, effective};
 use crate::config::ClusterPlan;
 use crate::config::clusters::canonical_address;
 use crate::config::reader::Section;
 
 /// The digest of each source of a document that the readers have accepted.
 pub(in crate::config) fn public_digests(
-    record: &Record,
+    record: &RecordedKeys,
     root: &Section<'_>,
     clusters: &BTreeMap<Arc<str>, Arc<ClusterPlan>>,
 ) -> BTreeMap<String, String> {
@@ -40,11 +40,11 @@ pub(in crate::config) fn public_digests(
 
 /// Removes the defaults, and sorts the keys wherever their order has no meaning. Transforms apply
 /// in the order of the file, and a static value is sent in it.
-fn normalize(node: &mut Node, key: &str, is_static: bool) {
+fn normalize(node: &mut ConfigNode, key: &str, is_static: bool) {
     let is_static = is_static || key == "static";
     match node {
-        Node::Table(entries) => {
-            entries.retain(|entry| entry.origin == Origin::File);
+        ConfigNode::Table(entries) => {
+            entries.retain(|entry| entry.origin == ValueOrigin::File);
             if !is_static && key != "transforms" {
                 entries.sort_by(|one, other| one.key.cmp(&other.key));
             }
@@ -52,8 +52,8 @@ fn normalize(node: &mut Node, key: &str, is_static: bool) {
                 normalize(&mut entry.value, &entry.key, is_static);
             }
         }
-        Node::List(items) => items.iter_mut().for_each(|item| normalize(item, "", is_static)),
-        Node::Text(_) | Node::Literal(_) => {}
+        ConfigNode::List(items) => items.iter_mut().for_each(|item| normalize(item, "", is_static)),
+        ConfigNode::Text(_) | ConfigNode::Literal(_) => {}
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde_json::{Map, Value, json};
 
-use super::keys::{Key, Keys, ROOT, TABLES, Type, Types};
+use super::keys::{KeyDescription, Keys, ROOT, TABLES, ValueType, ValueTypes};
 
 /// The schema. It checks keys and types, and leaves the rules between keys to the readers.
 pub(crate) fn schema() -> Value {
@@ -31,7 +31,7 @@ fn table(keys: &Keys, definitions: &mut Map<String, Value>) -> Value {
     })
 }
 
-fn property(key: &Key, definitions: &mut Map<String, Value>) -> Value {
+fn property(key: &KeyDescription, definitions: &mut Map<String, Value>) -> Value {
     let mut schema = alternatives(&key.is, definitions);
     // Draft-07 ignores the siblings of a reference.
     if schema.get("$ref").is_some() {
@@ -45,14 +45,14 @@ fn property(key: &Key, definitions: &mut Map<String, Value>) -> Value {
 }
 
 /// The text of the manual without its links and backticks, because editors may show it as it is.
-fn description(key: &Key) -> String {
+fn description(key: &KeyDescription) -> String {
     static LINK: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\[([^\[\]]*)\]\([^)]*\)").expect("a valid expression"));
     let default = key.otherwise.as_ref().map(|it| format!(" Default: {it}.")).unwrap_or_default();
     (LINK.replace_all(&key.about, "$1").into_owned() + &default).replace('`', "")
 }
 
-fn alternatives(types: &Types, definitions: &mut Map<String, Value>) -> Value {
+fn alternatives(types: &ValueTypes, definitions: &mut Map<String, Value>) -> Value {
     let words = types.words();
     let mut all = Vec::new();
     if !words.is_empty() {
@@ -67,22 +67,24 @@ fn alternatives(types: &Types, definitions: &mut Map<String, Value>) -> Value {
 }
 
 /// `None` for a word.
-fn alternative(of: &Type, definitions: &mut Map<String, Value>) -> Option<Value> {
+fn alternative(of: &ValueType, definitions: &mut Map<String, Value>) -> Option<Value> {
     Some(match of {
-        Type::Word(_) => return None,
-        Type::Text(_) => json!({ "type": "string" }),
-        Type::Boolean => json!({ "type": "boolean" }),
-        Type::Integer(low, None) => json!({ "type": "integer", "minimum": low }),
-        Type::Integer(low, Some(high)) => {
+        ValueType::Word(_) => return None,
+        ValueType::Text(_) => json!({ "type": "string" }),
+        ValueType::Boolean => json!({ "type": "boolean" }),
+        ValueType::Integer(low, None) => json!({ "type": "integer", "minimum": low }),
+        ValueType::Integer(low, Some(high)) => {
             json!({ "type": "integer", "minimum": low, "maximum": high })
         }
-        Type::Number => json!({ "type": "number" }),
-        Type::Any => json!({ "type": ["string", "number", "boolean", "array", "object"] }),
-        Type::List(items) => json!({ "type": "array", "items": alternatives(items, definitions) }),
-        Type::Map(values) => {
+        ValueType::Number => json!({ "type": "number" }),
+        ValueType::Any => json!({ "type": ["string", "number", "boolean", "array", "object"] }),
+        ValueType::List(items) => {
+            json!({ "type": "array", "items": alternatives(items, definitions) })
+        }
+        ValueType::Map(values) => {
             json!({ "type": "object", "additionalProperties": alternatives(values, definitions) })
         }
-        Type::Table(name) => {
+        ValueType::Table(name) => {
             if !definitions.contains_key(name) {
                 let definition = table(&TABLES[name], definitions);
                 definitions.insert(name.clone(), definition);

@@ -12,24 +12,24 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::effective::verbatim;
-use super::{Node, Record, Used};
+use super::{ConfigNode, RecordedKeys, Used};
 use crate::config::wording::dotted;
 
 pub(super) type Digest = [u8; 32];
 
 /// Digests of a configuration. `Debug` shows none of them.
 #[derive(Clone, Default)]
-pub(crate) struct Settings {
+pub(crate) struct SettingDigests {
     /// The digest of every key's value, by its dotted path.
     keys: BTreeMap<String, Digest>,
     /// What [`super::public_digests`] returns, if the daemon belongs to a group.
     pub(in crate::config) public_digests: BTreeMap<String, String>,
 }
 
-impl Settings {
+impl SettingDigests {
     /// Of a document that the readers have accepted, and have described in `record`.
-    pub(in crate::config) fn of(root: &DeTable<'_>, record: &Record) -> Settings {
-        let mut settings = Settings::default();
+    pub(in crate::config) fn of(root: &DeTable<'_>, record: &RecordedKeys) -> SettingDigests {
+        let mut settings = SettingDigests::default();
         settings.add_table("", root, record);
         for (table, uses) in record.uses.borrow().iter() {
             for (key, used) in uses {
@@ -42,7 +42,12 @@ impl Settings {
     }
 
     /// The keys of `[<table>]` or `[<table>.<name>]` that differ, or that only one side has.
-    pub fn differences(&self, other: &Settings, table: &str, name: Option<&str>) -> Vec<String> {
+    pub fn differences(
+        &self,
+        other: &SettingDigests,
+        table: &str,
+        name: Option<&str>,
+    ) -> Vec<String> {
         let prefix = name.map_or_else(|| table.to_owned(), |name| dotted(table, name));
         let keys: BTreeSet<&String> = self.below(&prefix).chain(other.below(&prefix)).collect();
         keys.into_iter()
@@ -62,14 +67,14 @@ impl Settings {
         self.keys.range(format!("{table}.")..format!("{table}/")).map(|(key, _)| key)
     }
 
-    fn add_table(&mut self, path: &str, table: &DeTable<'_>, record: &Record) {
+    fn add_table(&mut self, path: &str, table: &DeTable<'_>, record: &RecordedKeys) {
         // Transforms apply in the order of the file, and a static value is sent in it. An empty
         // table can be a switch, as `tls = {}` is.
         if table.is_empty() || path.ends_with(".transforms") || path.contains(".static") {
             let mut names: Vec<_> = table.keys().collect();
             names.sort_by_key(|name| name.span().start);
-            let names = names.into_iter().map(|name| Node::Text(name.get_ref().to_string()));
-            self.keys.insert(path.to_owned(), digest(&Node::List(names.collect())));
+            let names = names.into_iter().map(|name| ConfigNode::Text(name.get_ref().to_string()));
+            self.keys.insert(path.to_owned(), digest(&ConfigNode::List(names.collect())));
         }
         for (key, value) in table {
             self.add(dotted(path, key.get_ref()), value, record);
@@ -77,7 +82,7 @@ impl Settings {
     }
 
     /// The TOML parser limits the nesting.
-    fn add(&mut self, path: String, value: &Spanned<DeValue<'_>>, record: &Record) {
+    fn add(&mut self, path: String, value: &Spanned<DeValue<'_>>, record: &RecordedKeys) {
         match value.get_ref() {
             DeValue::Table(table) => self.add_table(&path, table, record),
             DeValue::Array(items) if items.iter().any(|item| item.get_ref().is_table()) => {
@@ -91,7 +96,7 @@ impl Settings {
 }
 
 /// Equals [`digest`] of the value with its references replaced, and copies no string.
-fn digest_of_written(value: &Spanned<DeValue<'_>>, record: &Record) -> Digest {
+fn digest_of_written(value: &Spanned<DeValue<'_>>, record: &RecordedKeys) -> Digest {
     let expansion = record.expansions.borrow().get(&value.span().start).copied();
     expansion.unwrap_or_else(|| match value.get_ref() {
         DeValue::String(text) => digest_of_text(text),
@@ -103,10 +108,10 @@ fn digest_of_written(value: &Spanned<DeValue<'_>>, record: &Record) -> Digest {
 }
 
 /// For values that hold no secret.
-fn digest(value: &Node) -> Digest {
+fn digest(value: &ConfigNode) -> Digest {
     match value {
-        Node::Text(text) => digest_of_text(&text.replace("$${", "${")),
-        Node::List(items) => digest_of_list(items.iter().map(digest)),
+        ConfigNode::Text(text) => digest_of_text(&text.replace("$${", "${")),
+        ConfigNode::List(items) => digest_of_list(items.iter().map(digest)),
         other => Sha256::digest(other.inline()).into(),
     }
 }
@@ -120,7 +125,7 @@ pub(super) fn digest_of_text(text: &str) -> Digest {
     Sha256::new().chain_update("\"").chain_update(text).finalize().into()
 }
 
-impl fmt::Debug for Settings {
+impl fmt::Debug for SettingDigests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hidden)")
     }

@@ -10,7 +10,7 @@ use toml::de::DeTable;
 use toml::{Table, Value};
 
 use super::effective::{effective_with, keys_of};
-use super::keys::{Keys, OUTLINES, ROOT, Shown, TABLES, Type, Types};
+use super::keys::{Keys, OUTLINES, ROOT, StringDisplay, TABLES, ValueType, ValueTypes};
 use super::*;
 use crate::config::reader::{Document, Section};
 use crate::config::{Config, ConfigError, SecretError, Secrets, value};
@@ -34,7 +34,7 @@ impl Secrets for Echo {
     }
 }
 
-fn show(text: &str) -> Node {
+fn show(text: &str) -> ConfigNode {
     effective(&Document::new(text, "t.toml", &Echo, true)).unwrap_or_else(|it| panic!("{it}")).1
 }
 
@@ -54,22 +54,28 @@ struct Place {
     /// The keys that lead to it. An array stands for its first item.
     steps: Vec<String>,
     /// The defaults that the readers applied to it.
-    defaults: Vec<(String, Node)>,
+    defaults: Vec<(String, ConfigNode)>,
 }
 
 fn places() -> Vec<Place> {
     let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
     crate::config::read(&doc).unwrap_or_else(|errors| panic!("{errors}"));
     let root = DeTable::parse(EVERY_TABLE).unwrap();
-    let (types, mut places) = (Types(vec![Type::Table(ROOT.to_owned())]), Vec::new());
+    let (types, mut places) = (ValueTypes(vec![ValueType::Table(ROOT.to_owned())]), Vec::new());
     collect(&doc.record, &doc.root(root.get_ref()), &types, &[], &mut places);
     places
 }
 
-fn collect(record: &Record, at: &Section<'_>, of: &Types, steps: &[String], all: &mut Vec<Place>) {
-    let mut descend = |key: &str, types: &Types| {
+fn collect(
+    record: &RecordedKeys,
+    at: &Section<'_>,
+    of: &ValueTypes,
+    steps: &[String],
+    all: &mut Vec<Place>,
+) {
+    let mut descend = |key: &str, types: &ValueTypes| {
         let steps = [steps, &[key.to_owned()]].concat();
-        if let [Type::List(items)] = &types.0[..] {
+        if let [ValueType::List(items)] = &types.0[..] {
             for first in at.table_array(key, "").unwrap_or_default().iter().take(1) {
                 collect(record, first, items, &steps, all);
             }
@@ -77,7 +83,7 @@ fn collect(record: &Record, at: &Section<'_>, of: &Types, steps: &[String], all:
             collect(record, &at.table_or_empty(key), types, &steps, all);
         }
     };
-    if let [Type::Map(values)] = &of.0[..] {
+    if let [ValueType::Map(values)] = &of.0[..] {
         at.names().filter(|key| at.peek_table(key).is_some()).for_each(|key| descend(key, values));
     }
     let Some(keys) = keys_of(at, of) else { return };
@@ -175,18 +181,19 @@ fn the_described_types_and_words_are_those_of_the_readers() {
             };
             check(key.about.ends_with('.'), "about is not a sentence");
             check(!key.required || !findings(None).is_empty(), "is not required");
-            let has =
-                |test: fn(&Type) -> bool| key.is.0.iter().any(|it| test(it) || *it == Type::Any);
+            let has = |test: fn(&ValueType) -> bool| {
+                key.is.0.iter().any(|it| test(it) || *it == ValueType::Any)
+            };
             let others = [
-                (Value::from(true), has(|it| *it == Type::Boolean)),
-                (1.into(), has(|it| matches!(it, Type::Integer(..) | Type::Number))),
-                ("1s".into(), has(|it| matches!(it, Type::Text(_)))),
+                (Value::from(true), has(|it| *it == ValueType::Boolean)),
+                (1.into(), has(|it| matches!(it, ValueType::Integer(..) | ValueType::Number))),
+                ("1s".into(), has(|it| matches!(it, ValueType::Text(_)))),
             ];
             for (value, _) in others.into_iter().filter(|(_, is_described)| !is_described) {
                 check(!findings(Some(value.clone())).is_empty(), &format!("also takes {value}"));
             }
             for of in &key.is.0 {
-                let Type::Integer(low, high) = *of else { continue };
+                let ValueType::Integer(low, high) = *of else { continue };
                 let beyond = [low.checked_sub(1), high.map(|high| high + 1)];
                 for number in beyond.into_iter().flatten() {
                     let is_refused = !findings(Some((number as i64).into())).is_empty();
@@ -215,7 +222,8 @@ fn the_described_defaults_are_those_that_the_readers_apply() {
                 continue;
             };
             let duration = described.as_str().and_then(|text| value::duration(text).ok());
-            let described = duration.map_or(described.to_string(), |it| Node::from(it).json());
+            let described =
+                duration.map_or(described.to_string(), |it| ConfigNode::from(it).json());
             assert_eq!(value.json(), described, "{at}");
             applied.insert(&key.about);
         }
@@ -304,7 +312,9 @@ fn keys_with_the_name_of_a_secret_are_described_as_secrets() {
         Regex::new("password|secret|token|auth|credential|_key$|connection|url|dsn").unwrap();
     let is_secret = |name: &str| words.is_match(name) && name != "token_header";
     for (name, key) in TABLES.values().flatten().filter(|(name, _)| is_secret(name)) {
-        let is_shown = |it: &Type| matches!(it, Type::Text(Shown::Resolved | Shown::AsWritten));
+        let is_shown = |it: &ValueType| {
+            matches!(it, ValueType::Text(StringDisplay::Resolved | StringDisplay::AsWritten))
+        };
         assert!(!key.is.0.iter().any(is_shown), "{name}");
     }
 }
@@ -333,7 +343,7 @@ fn any_text_reads_back_from_both_formats() {
     for _ in 0..500 {
         let text: String = (0..rng.u8(..6)).filter_map(|_| rng.choice(pieces)).collect();
         let (key, value) = (text.clone(), text.as_str().into());
-        let table = Node::Table(vec![Entry { key, value, origin: Origin::File }]);
+        let table = ConfigNode::Table(vec![NodeEntry { key, value, origin: ValueOrigin::File }]);
         assert!(!table.toml().contains(char::is_control), "{text:?}");
         let json: Table = serde_json::from_str(&table.json()).unwrap();
         assert_eq!(json, table.toml().parse::<Table>().unwrap());

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use super::directory::ConnectorFile;
 use super::environment::Environment;
-use super::input::{Findings, Input};
+use super::input::{ConnectorInput, TranslationFindings};
 use super::plugins::{self, Payload};
-use super::tree::{Item, Place, Value};
+use super::tree::{KeyPlace, TreeItem, TreeValue};
 use super::{DESTINATION, source_name, transforms};
 use crate::config::reader::words;
 use crate::config::routing::NAMING_KEYS;
@@ -20,25 +20,25 @@ pub(super) const COMMIT_KEYS: [&str; 2] = ["commit_failure_threshold", "commit_s
 const SCHEMAS: &[&str] = &["json", "raw", "text", "avro", "proto", "flat_buffer"];
 
 /// A source of ours, as a plug-in's translation completes it.
-pub(super) struct Source {
+pub(super) struct TranslatedSource {
     /// The key in Iggy.
     pub key: String,
     pub name: String,
     /// `[sources.<name>]`.
-    pub table: Item,
+    pub table: TreeItem,
     /// The cluster that a mirror reads.
-    pub upstream: Option<Item>,
+    pub upstream: Option<TreeItem>,
     /// The plug-in's `path`.
-    pub path: Item,
+    pub path: TreeItem,
     /// The `[[streams]]` entry.
-    pub stream: Option<Stream>,
+    pub stream: Option<ConnectorStream>,
 }
 
-pub(super) struct Stream {
-    pub stream: Item,
-    pub topic: Item,
-    pub schema: (&'static str, Place),
-    pub avro_schema: Option<Item>,
+pub(super) struct ConnectorStream {
+    pub stream: TreeItem,
+    pub topic: TreeItem,
+    pub schema: (&'static str, KeyPlace),
+    pub avro_schema: Option<TreeItem>,
 }
 
 /// `None` if the connector is disabled. With errors in `findings`, the source is incomplete.
@@ -46,22 +46,22 @@ pub(super) fn read(
     file: ConnectorFile,
     state_path: &Path,
     environment: &Environment<'_>,
-    findings: &Findings,
-) -> Option<Source> {
+    findings: &TranslationFindings,
+) -> Option<TranslatedSource> {
     let ConnectorFile { key, version, table, prefix, problem } = file;
     let place = table.place.clone();
-    let mut input = Input::new(environment, findings, table, prefix.clone());
+    let mut input = ConnectorInput::new(environment, findings, table, prefix.clone());
     findings.errors.borrow_mut().extend(problem);
-    let enabled = input.require("enabled", Input::typed);
+    let enabled = input.require("enabled", ConnectorInput::typed);
     input.rest.put("enabled", enabled);
     if input.enabled("enabled", true).is_none() && findings.errors.borrow().is_empty() {
         prefix.iter().for_each(|prefix| drop(environment.take_prefix(prefix)));
         return None;
     }
-    let path = input.require("path", Input::filled).unwrap_or_else(|| place.item(""));
+    let path = input.require("path", ConnectorInput::filled).unwrap_or_else(|| place.item(""));
     let mut identity = place.table();
     identity.set("key", key.as_str());
-    identity.put("name", input.require("name", Input::text));
+    identity.put("name", input.require("name", ConnectorInput::text));
     identity.put("path", path.clone());
     identity.set("version", version);
     let mut config = input.table("plugin_config");
@@ -74,14 +74,15 @@ pub(super) fn read(
     let stream = read_streams(&mut input);
     identity.put("schema", stream.as_ref().map(|it| it.schema.1.item(it.schema.0)));
     let name = source_name(&key);
+    let table = place.table();
     let mut source =
-        Source { key: key.clone(), name, table: place.table(), upstream: None, path, stream };
+        TranslatedSource { key: key.clone(), name, table, upstream: None, path, stream };
     let routing = config.take("routing");
     // A hosted plug-in still gets these keys.
     let [threshold, grace] =
         COMMIT_KEYS.map(|key| input.take(key).or(config.rest.get(key).cloned()));
     let payload = plugins::translate(config, &mut source);
-    source.table.put("commit_failure_threshold", threshold.map(Item::typed));
+    source.table.put("commit_failure_threshold", threshold.map(TreeItem::typed));
     source.table.set("to", DESTINATION);
     source.table.put("iggy_connector", identity);
     let state = state_path.join(format!("source_{key}.state"));
@@ -99,7 +100,7 @@ pub(super) fn read(
         source.table.put("commit_stop_grace", grace);
         source.table.put("exactly_once", exactly_once);
         add_routing(&mut source, routing, transforms);
-    } else if let Some(Item { place, .. }) = grace {
+    } else if let Some(TreeItem { place, .. }) = grace {
         let seen = "no effect, because a mirror commits nothing upstream";
         let advice = "remove the key; drain_timeout in [tidegate.daemon] limits a stop";
         findings.warn(&place, words(seen, "a source that is routed", advice));
@@ -110,10 +111,10 @@ pub(super) fn read(
 }
 
 /// Takes `send_mode` and `background` where they say how messages are sent.
-fn refuse_background(input: &mut Input<'_>) {
+fn refuse_background(input: &mut ConnectorInput<'_>) {
     for key in ["send_mode", "background"] {
         let Some(item) = input.rest.get(key) else { continue };
-        let is_asked = matches!(item.value, Value::Table(_))
+        let is_asked = matches!(item.value, TreeValue::Table(_))
             || item.literal::<bool>() == Some(true)
             || item.text().is_some_and(|text| text.eq_ignore_ascii_case("background"));
         if is_asked {
@@ -124,7 +125,7 @@ fn refuse_background(input: &mut Input<'_>) {
 }
 
 /// The one entry of `[[streams]]`. As in Iggy, variables decide the length of the list.
-fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
+fn read_streams(input: &mut ConnectorInput<'_>) -> Option<ConnectorStream> {
     let (environment, findings) = (input.environment, input.findings);
     let mut entries = input.list("streams");
     let prefix = input.prefix.as_ref().map(|prefix| format!("{prefix}STREAMS_"));
@@ -141,9 +142,9 @@ fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
         return None;
     }
     let prefix = prefix.map(|prefix| format!("{prefix}0_"));
-    let mut entry = Input::new(environment, findings, entries.pop()?, prefix);
+    let mut entry = ConnectorInput::new(environment, findings, entries.pop()?, prefix);
     refuse_background(&mut entry);
-    let [stream, topic] = ["stream", "topic"].map(|key| entry.require(key, Input::text));
+    let [stream, topic] = ["stream", "topic"].map(|key| entry.require(key, ConnectorInput::text));
     let schema = entry.word("schema", SCHEMAS);
     if let Some(item) = entry.take("partition_id") {
         let advice = "remove the key; messages are then balanced over the partitions";
@@ -153,12 +154,16 @@ fn read_streams(input: &mut Input<'_>) -> Option<Stream> {
     let avro_schema = entry.text("avro_schema_json").or(file);
     entry.skip(UNUSED_STREAM_KEYS);
     entry.finish();
-    Some(Stream { stream: stream?, topic: topic?, schema, avro_schema })
+    Some(ConnectorStream { stream: stream?, topic: topic?, schema, avro_schema })
 }
 
 /// The `encode` transform for the stream's `schema`. An unsupported schema is refused.
-fn encoding(source: &Source, payload: Payload, findings: &Findings) -> Option<Item> {
-    let Stream { schema: (schema, place), avro_schema, .. } = source.stream.as_ref()?;
+fn encoding(
+    source: &TranslatedSource,
+    payload: Payload,
+    findings: &TranslationFindings,
+) -> Option<TreeItem> {
+    let ConnectorStream { schema: (schema, place), avro_schema, .. } = source.stream.as_ref()?;
     let refuse = |seen: &str, expected: &str, advice: &str| {
         findings.fail(place, words(seen, expected, advice));
         None
@@ -185,7 +190,7 @@ fn encoding(source: &Source, payload: Payload, findings: &Findings) -> Option<It
         ("proto", _) => Some("proto_bytes"),
         _ => None,
     }?;
-    if source.table.get("kind").and_then(Item::text) == Some("plugin") {
+    if source.table.get("kind").and_then(TreeItem::text) == Some("plugin") {
         let seen = "the payloads are encoded as JSON, whatever format the plug-in declares";
         let advice = format!("else change [tidegate.sources.{}.transforms.encode]", source.name);
         findings.warn(place, words(seen, "a plug-in of JSON", advice));
@@ -197,11 +202,11 @@ fn encoding(source: &Source, payload: Payload, findings: &Findings) -> Option<It
 }
 
 /// Removes the keys that only a mirror without transforms and routing has.
-fn to_routed_mirror(table: &mut Item) {
+fn to_routed_mirror(table: &mut TreeItem) {
     table.remove("partitions");
     table.remove("on_nonempty_destination");
     let Some(mut include) = table.remove("include") else { return };
-    if let Value::List(entries) = &mut include.value {
+    if let TreeValue::List(entries) = &mut include.value {
         for entry in entries {
             entry.remove("to_stream");
             entry.remove("to_topic");
@@ -212,11 +217,11 @@ fn to_routed_mirror(table: &mut Item) {
 
 /// Iggy edits only the payloads that their source declares as JSON. It encodes them last.
 fn applied(
-    mut transforms: Vec<(String, Item)>,
-    encode: Option<Item>,
+    mut transforms: Vec<(String, TreeItem)>,
+    encode: Option<TreeItem>,
     payload: Payload,
-    findings: &Findings,
-) -> Vec<(String, Item)> {
+    findings: &TranslationFindings,
+) -> Vec<(String, TreeItem)> {
     transforms.retain(|(name, item)| {
         let is_applied = name == "route" || payload == Payload::Json;
         if !is_applied {
@@ -234,10 +239,14 @@ fn applied(
 }
 
 /// The `[[streams]]` entry is the single destination, or the default of the routing.
-fn add_routing(source: &mut Source, mut routing: Option<Item>, mut all: Vec<(String, Item)>) {
+fn add_routing(
+    source: &mut TranslatedSource,
+    mut routing: Option<TreeItem>,
+    mut all: Vec<(String, TreeItem)>,
+) {
     let route = all.iter_mut().find(|(name, _)| name == "route").map(|(_, route)| route);
     let naming = routing.as_mut().filter(|it| NAMING_KEYS.iter().any(|key| it.get(key).is_some()));
-    if let Some(Stream { stream, topic, .. }) = source.stream.take() {
+    if let Some(ConnectorStream { stream, topic, .. }) = source.stream.take() {
         let (table, keys) = match (route, naming) {
             // A default topic would overrule `on_missing_destination`.
             (Some(route), _) => (route, &["default_stream"][..]),
@@ -252,7 +261,7 @@ fn add_routing(source: &mut Source, mut routing: Option<Item>, mut all: Vec<(Str
     }
     source.table.put("routing", routing);
     if !all.is_empty() {
-        let place = Place { key: "transforms".to_owned(), ..all[0].1.place.clone() };
-        source.table.put("transforms", place.item(Value::Table(all)));
+        let place = KeyPlace { key: "transforms".to_owned(), ..all[0].1.place.clone() };
+        source.table.put("transforms", place.item(TreeValue::Table(all)));
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::environment::{Environment, PREFIX};
-use super::input::{Findings, Input};
-use super::tree::{Item, Place};
+use super::input::{ConnectorInput, TranslationFindings};
+use super::tree::{KeyPlace, TreeItem};
 use crate::config::ConfigError;
 use crate::config::reader::{short, words};
 
@@ -18,7 +18,7 @@ pub(super) struct ConnectorFile {
     pub key: String,
     pub version: u64,
     /// The file without `type`, `key` and `version`.
-    pub table: Item,
+    pub table: TreeItem,
     /// Begins its variables. A source from the HTTP provider has none.
     pub prefix: Option<String>,
     /// Why this version cannot count as the active one.
@@ -27,9 +27,9 @@ pub(super) struct ConnectorFile {
 
 /// The active version of each source, by key. As in Iggy, a file that is no connector is an error.
 pub(super) fn read(
-    config_dir: &Item,
+    config_dir: &TreeItem,
     environment: &Environment<'_>,
-    findings: &Findings,
+    findings: &TranslationFindings,
 ) -> Vec<ConnectorFile> {
     let directory = Path::new(config_dir.text().unwrap_or_default());
     let names = connector_files(directory, environment).unwrap_or_else(|why| {
@@ -42,10 +42,10 @@ pub(super) fn read(
     let mut sinks = BTreeSet::new();
     for name in names {
         let Some(table) = parse(&directory.join(name), environment, findings) else { continue };
-        let mut input = Input::new(environment, findings, table, None);
-        let kind = input.require("type", Input::text);
-        let key = input.require("key", Input::filled);
-        let Some((kind, key)) = kind.zip(key.as_ref().and_then(Item::text)) else { continue };
+        let mut input = ConnectorInput::new(environment, findings, table, None);
+        let kind = input.require("type", ConnectorInput::text);
+        let key = input.require("key", ConnectorInput::filled);
+        let Some((kind, key)) = kind.zip(key.as_ref().and_then(TreeItem::text)) else { continue };
         match kind.text() {
             Some("source") => {
                 input.prefix = Some(format!("{PREFIX}SOURCE_{}_", key.to_uppercase()));
@@ -70,7 +70,11 @@ pub(super) fn read(
     chosen.flatten().collect()
 }
 
-pub(super) fn warn_of_sinks<'k>(keys: impl Iterator<Item = &'k str>, at: &Place, all: &Findings) {
+pub(super) fn warn_of_sinks<'k>(
+    keys: impl Iterator<Item = &'k str>,
+    at: &KeyPlace,
+    all: &TranslationFindings,
+) {
     let sinks: Vec<String> = keys.map(|key| format!("{:?}", short(key))).collect();
     if !sinks.is_empty() {
         let seen = format!("sinks do not run here: {}", sinks.join(", "));
@@ -92,20 +96,24 @@ fn connector_files(directory: &Path, environment: &Environment<'_>) -> Result<Ve
 }
 
 /// `None` if the file is absent, or has errors.
-pub(super) fn parse(path: &Path, environment: &Environment, findings: &Findings) -> Option<Item> {
+pub(super) fn parse(
+    path: &Path,
+    environment: &Environment,
+    findings: &TranslationFindings,
+) -> Option<TreeItem> {
     let name = path.display().to_string();
     let text = environment.disk.read(&environment.absolute(path)).unwrap_or_else(|why| {
         let said = words(format!("the file {why}"), "a readable TOML file", "correct the file");
-        findings.fail(&Place::of_file(&name), said);
+        findings.fail(&KeyPlace::of_file(&name), said);
         None
     });
-    let parsed = Item::parse(text?.expose(), &name);
+    let parsed = TreeItem::parse(text?.expose(), &name);
     parsed.map_err(|it| findings.errors.borrow_mut().extend_from_slice(it.findings())).ok()
 }
 
-pub(super) fn source(mut input: Input<'_>, written_key: &str) -> Option<ConnectorFile> {
+pub(super) fn source(mut input: ConnectorInput<'_>, written_key: &str) -> Option<ConnectorFile> {
     let key = input.text_or("key", written_key).text()?.to_owned();
-    let item = input.require("version", Input::take)?;
+    let item = input.require("version", ConnectorInput::take)?;
     let Some(version) = item.literal() else {
         let said = words("not a version", "a whole number of 0 or more", "write it without quotes");
         input.findings.fail(&item.place, said);
@@ -115,8 +123,8 @@ pub(super) fn source(mut input: Input<'_>, written_key: &str) -> Option<Connecto
 }
 
 /// The version that is named `active`, or else the highest.
-fn choose(mut all: Vec<ConnectorFile>, active: Option<&Item>) -> Option<ConnectorFile> {
-    let wanted = active.and_then(Item::literal::<u64>);
+fn choose(mut all: Vec<ConnectorFile>, active: Option<&TreeItem>) -> Option<ConnectorFile> {
+    let wanted = active.and_then(TreeItem::literal::<u64>);
     all.sort_by_key(|file| (Some(file.version) == wanted, file.version));
     let mut chosen = all.pop()?;
     if let Some(active) = active.filter(|_| wanted != Some(chosen.version)) {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::input::Findings;
-use super::tree::{Item, Place, Value};
+use super::input::TranslationFindings;
+use super::tree::{KeyPlace, TreeItem, TreeValue};
 use crate::config::reader::{nearest, words};
 use crate::config::{SecretError, Secrets, SystemSecrets};
 use crate::http_client::Failure;
@@ -18,7 +18,7 @@ use crate::secret::Secret;
 pub(super) const PREFIX: &str = "IGGY_CONNECTORS_";
 
 /// Read access to files, and to the HTTP provider. An error says why, without the path.
-pub(super) trait Disk {
+pub(super) trait FileAccess {
     /// `None` if there is no such file.
     fn read(&self, path: &Path) -> Result<Option<Secret>, String>;
     /// The names of the files directly in a directory.
@@ -35,10 +35,10 @@ pub(super) trait Disk {
 }
 
 pub(super) struct Environment<'d> {
-    pub disk: &'d dyn Disk,
+    pub disk: &'d dyn FileAccess,
     /// The working directory, at which relative paths start.
     directory: PathBuf,
-    variables: BTreeMap<String, Item>,
+    variables: BTreeMap<String, TreeItem>,
     /// The names that the translation has looked up, whether they are set or not.
     asked: RefCell<BTreeSet<String>>,
 }
@@ -46,10 +46,10 @@ pub(super) struct Environment<'d> {
 impl<'d> Environment<'d> {
     /// The variables of the process, and below them those of the `.env` file.
     pub fn new(
-        disk: &'d dyn Disk,
+        disk: &'d dyn FileAccess,
         directory: PathBuf,
         variables: impl IntoIterator<Item = (String, String)>,
-        findings: &Findings,
+        findings: &TranslationFindings,
     ) -> Environment<'d> {
         let mut environment =
             Environment { disk, directory, variables: BTreeMap::new(), asked: RefCell::default() };
@@ -65,7 +65,7 @@ impl<'d> Environment<'d> {
             && let Err(seen) = environment.add_file(&file)
         {
             let said = words(seen, "lines of NAME=value", "correct the file, or remove it");
-            findings.warn(&Place::of_file(file.display()), said);
+            findings.warn(&KeyPlace::of_file(file.display()), said);
         }
         environment
     }
@@ -85,19 +85,19 @@ impl<'d> Environment<'d> {
 
     /// The first value of a name counts.
     fn add(&mut self, origin: &str, (name, text): (String, String)) {
-        let place = Place { key: name.clone(), ..Place::of_file(origin) };
-        let value = Value::Variable { name: name.clone(), prefix: "", text: text.into() };
-        self.variables.entry(name).or_insert(Item { value, place });
+        let place = KeyPlace { key: name.clone(), ..KeyPlace::of_file(origin) };
+        let value = TreeValue::Variable { name: name.clone(), prefix: "", text: text.into() };
+        self.variables.entry(name).or_insert(TreeItem { value, place });
     }
 
     /// A variable that is set and not empty.
-    pub fn variable(&self, name: &str) -> Option<Item> {
+    pub fn variable(&self, name: &str) -> Option<TreeItem> {
         self.asked.borrow_mut().insert(name.to_owned());
         self.variables.get(name).filter(|item| item.text() != Some("")).cloned()
     }
 
     /// The variables that begin with `prefix` in any case, by the rest of their name in lower case.
-    pub fn with_prefix(&self, prefix: &str) -> Vec<(String, Item)> {
+    pub fn with_prefix(&self, prefix: &str) -> Vec<(String, TreeItem)> {
         let matching = self.variables.iter().filter_map(|(name, item)| {
             Some((name.to_uppercase().strip_prefix(prefix)?.to_lowercase(), item.clone()))
         });
@@ -105,14 +105,14 @@ impl<'d> Environment<'d> {
     }
 
     /// Returns the variables with this prefix, and excludes them from the warning of unknown ones.
-    pub fn take_prefix(&self, prefix: &str) -> Vec<(String, Item)> {
+    pub fn take_prefix(&self, prefix: &str) -> Vec<(String, TreeItem)> {
         let variables = self.with_prefix(prefix);
         self.asked.borrow_mut().extend(variables.iter().map(|(_, it)| it.place.key.clone()));
         variables
     }
 
     /// Warns of the runtime's variables that nothing has looked up.
-    pub fn warn_of_unknown(&self, findings: &Findings) {
+    pub fn warn_of_unknown(&self, findings: &TranslationFindings) {
         let asked = self.asked.borrow();
         let known: Vec<&str> = asked.iter().filter_map(|name| name.strip_prefix(PREFIX)).collect();
         for (name, item) in self.variables.iter().filter(|(name, _)| !asked.contains(*name)) {
@@ -131,20 +131,24 @@ impl<'d> Environment<'d> {
     }
 
     /// The path that `item` names, which then holds in any working directory.
-    pub fn absolute_item(&self, item: &Item) -> Item {
+    pub fn absolute_item(&self, item: &TreeItem) -> TreeItem {
         item.place.item(&*self.absolute(item.text().unwrap_or_default()).to_string_lossy())
     }
 
     /// The content of the file that `item` names.
-    pub fn file_item(&self, item: &Item) -> Item {
+    pub fn file_item(&self, item: &TreeItem) -> TreeItem {
         let path = self.absolute(item.text().unwrap_or_default());
-        item.place.item(Value::File(path.to_string_lossy().into_owned()))
+        item.place.item(TreeValue::File(path.to_string_lossy().into_owned()))
     }
 }
 
 impl Secrets for Environment<'_> {
     fn env(&self, name: &str) -> Result<String, SecretError> {
-        self.variables.get(name).and_then(Item::text).map(str::to_owned).ok_or(SecretError::Unset)
+        self.variables
+            .get(name)
+            .and_then(TreeItem::text)
+            .map(str::to_owned)
+            .ok_or(SecretError::Unset)
     }
 
     fn file(&self, path: &str) -> Result<String, SecretError> {

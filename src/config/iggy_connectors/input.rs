@@ -6,61 +6,61 @@
 use std::cell::RefCell;
 
 use super::environment::Environment;
-use super::tree::{Item, Place, Value};
-use crate::config::reader::{Words, list, nearest, words};
+use super::tree::{KeyPlace, TreeItem, TreeValue};
+use crate::config::reader::{FindingText, list, nearest, words};
 use crate::config::{ConfigError, value};
 
 /// The errors and warnings of the runtime's file, or of one connector.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct TranslationFindings {
     pub errors: RefCell<Vec<ConfigError>>,
     pub warnings: RefCell<Vec<ConfigError>>,
 }
 
-impl Findings {
-    pub fn fail(&self, place: &Place, said: Words) {
+impl TranslationFindings {
+    pub fn fail(&self, place: &KeyPlace, said: FindingText) {
         self.errors.borrow_mut().push(place.finding(said));
     }
 
-    pub fn warn(&self, place: &Place, said: Words) {
+    pub fn warn(&self, place: &KeyPlace, said: FindingText) {
         self.warnings.borrow_mut().push(place.finding(said));
     }
 }
 
-pub(super) struct Input<'a> {
+pub(super) struct ConnectorInput<'a> {
     pub environment: &'a Environment<'a>,
-    pub findings: &'a Findings,
+    pub findings: &'a TranslationFindings,
     /// The keys that are not taken yet.
-    pub rest: Item,
+    pub rest: TreeItem,
     /// Begins the variables of this table's keys, if they have any.
     pub prefix: Option<String>,
     known: Vec<&'static str>,
 }
 
-impl<'a> Input<'a> {
+impl<'a> ConnectorInput<'a> {
     pub fn new(
         environment: &'a Environment<'a>,
-        findings: &'a Findings,
-        table: Item,
+        findings: &'a TranslationFindings,
+        table: TreeItem,
         prefix: Option<String>,
-    ) -> Input<'a> {
-        if !matches!(table.value, Value::Table(_)) {
+    ) -> ConnectorInput<'a> {
+        if !matches!(table.value, TreeValue::Table(_)) {
             findings.fail(&table.place, words("not a table", "a table", "write it as a table"));
         }
-        Input { environment, findings, rest: table, prefix, known: Vec::new() }
+        ConnectorInput { environment, findings, rest: table, prefix, known: Vec::new() }
     }
 
     /// Reads a table that was taken from this one. Its keys have no variables.
-    pub fn nested(&self, table: Item) -> Input<'a> {
-        Input::new(self.environment, self.findings, table, None)
+    pub fn nested(&self, table: TreeItem) -> ConnectorInput<'a> {
+        ConnectorInput::new(self.environment, self.findings, table, None)
     }
 
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &KeyPlace {
         &self.rest.place
     }
 
     /// The value as it is written, or the text of its variable.
-    pub fn take(&mut self, key: &'static str) -> Option<Item> {
+    pub fn take(&mut self, key: &'static str) -> Option<TreeItem> {
         self.known.push(key);
         let written = self.rest.remove(key);
         let name = self.prefix.as_ref().map(|prefix| format!("{prefix}{}", key.to_uppercase()));
@@ -68,8 +68,8 @@ impl<'a> Input<'a> {
     }
 
     /// A number, a boolean or a list.
-    pub fn typed(&mut self, key: &'static str) -> Option<Item> {
-        self.take(key).map(Item::typed)
+    pub fn typed(&mut self, key: &'static str) -> Option<TreeItem> {
+        self.take(key).map(TreeItem::typed)
     }
 
     /// Takes keys that have no effect here.
@@ -78,17 +78,17 @@ impl<'a> Input<'a> {
     }
 
     /// The table under `key`, or an empty one.
-    pub fn table(&mut self, key: &'static str) -> Input<'a> {
+    pub fn table(&mut self, key: &'static str) -> ConnectorInput<'a> {
         self.known.push(key);
         let table = self.rest.remove(key).unwrap_or_else(|| self.place().child(key).table());
         let prefix = self.prefix.as_ref().map(|prefix| format!("{prefix}{}_", key.to_uppercase()));
-        Input::new(self.environment, self.findings, table, prefix)
+        ConnectorInput::new(self.environment, self.findings, table, prefix)
     }
 
     /// The elements of the list under `key`.
-    pub fn list(&mut self, key: &'static str) -> Vec<Item> {
+    pub fn list(&mut self, key: &'static str) -> Vec<TreeItem> {
         match self.typed(key) {
-            Some(Item { value: Value::List(items), .. }) => items,
+            Some(TreeItem { value: TreeValue::List(items), .. }) => items,
             Some(other) => {
                 self.findings.fail(&other.place, words("not a list", "a list", "write it as one"));
                 Vec::new()
@@ -97,7 +97,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    pub fn text(&mut self, key: &'static str) -> Option<Item> {
+    pub fn text(&mut self, key: &'static str) -> Option<TreeItem> {
         let item = self.take(key)?;
         if item.text().is_none() {
             self.findings.fail(&item.place, words("not a string", "a string", "put it in quotes"));
@@ -107,15 +107,15 @@ impl<'a> Input<'a> {
     }
 
     /// A string that is not empty.
-    pub fn filled(&mut self, key: &'static str) -> Option<Item> {
+    pub fn filled(&mut self, key: &'static str) -> Option<TreeItem> {
         self.text(key).filter(|item| item.text() != Some(""))
     }
 
-    pub fn text_or(&mut self, key: &'static str, default: &str) -> Item {
+    pub fn text_or(&mut self, key: &'static str, default: &str) -> TreeItem {
         self.text(key).unwrap_or_else(|| self.place().child(key).item(default))
     }
 
-    pub fn typed_or(&mut self, key: &'static str, default: impl Into<Value>) -> Item {
+    pub fn typed_or(&mut self, key: &'static str, default: impl Into<TreeValue>) -> TreeItem {
         self.typed(key).unwrap_or_else(|| self.place().child(key).item(default))
     }
 
@@ -123,8 +123,8 @@ impl<'a> Input<'a> {
     pub fn require(
         &mut self,
         key: &'static str,
-        take: fn(&mut Self, &'static str) -> Option<Item>,
-    ) -> Option<Item> {
+        take: fn(&mut Self, &'static str) -> Option<TreeItem>,
+    ) -> Option<TreeItem> {
         let errors = self.findings.errors.borrow().len();
         let item = take(self, key);
         if item.is_none() && errors == self.findings.errors.borrow().len() {
@@ -135,7 +135,7 @@ impl<'a> Input<'a> {
     }
 
     /// The place of a boolean that is true.
-    pub fn enabled(&mut self, key: &'static str, default: bool) -> Option<Place> {
+    pub fn enabled(&mut self, key: &'static str, default: bool) -> Option<KeyPlace> {
         let item = self.typed_or(key, default);
         let value = item.literal::<bool>();
         if value.is_none() {
@@ -146,7 +146,11 @@ impl<'a> Input<'a> {
     }
 
     /// One of `allowed`, in any case, and its place. The first is the default.
-    pub fn word(&mut self, key: &'static str, allowed: &[&'static str]) -> (&'static str, Place) {
+    pub fn word(
+        &mut self,
+        key: &'static str,
+        allowed: &[&'static str],
+    ) -> (&'static str, KeyPlace) {
         let item = self.text_or(key, allowed[0]);
         let text = item.text().unwrap_or_default();
         let word = allowed.iter().find(|word| text.eq_ignore_ascii_case(word));
@@ -160,7 +164,7 @@ impl<'a> Input<'a> {
     }
 
     /// A duration of a plug-in, which takes `fallback` for a text that is none.
-    pub fn duration(&mut self, key: &'static str, default: &str, fallback: &str) -> Item {
+    pub fn duration(&mut self, key: &'static str, default: &str, fallback: &str) -> TreeItem {
         let item = self.text_or(key, default);
         let Err(needed) = value::duration(item.text().unwrap_or_default()) else { return item };
         let seen = format!("not a usable duration, so {fallback} applies");
@@ -168,8 +172,8 @@ impl<'a> Input<'a> {
         item.place.item(fallback)
     }
 
-    /// Like [`Input::duration`], for a key of ours that must be above zero.
-    pub fn interval(&mut self, key: &'static str, default: &str, fallback: &str) -> Item {
+    /// Like [`ConnectorInput::duration`], for a key of ours that must be above zero.
+    pub fn interval(&mut self, key: &'static str, default: &str, fallback: &str) -> TreeItem {
         let item = self.duration(key, default, fallback);
         let is_zero = item.text().is_some_and(|it| value::duration(it).is_ok_and(|d| d.is_zero()));
         if is_zero { item.place.item("1ms") } else { item }

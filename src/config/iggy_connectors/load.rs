@@ -6,13 +6,13 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::environment::{Disk, Environment};
-use super::input::Findings;
-use super::tree::{Item, Place};
+use super::environment::{Environment, FileAccess};
+use super::input::TranslationFindings;
+use super::tree::{KeyPlace, TreeItem};
 use super::validate::{self, Validated};
 use super::{directory, runtime, translate};
 use crate::config::admin::{AdminAccess, read_access};
-use crate::config::describe::{self, Node};
+use crate::config::describe::{self, ConfigNode};
 use crate::config::load::read_bounded;
 use crate::config::reader::{Document, words};
 use crate::config::{Config, ConfigErrors};
@@ -42,7 +42,7 @@ pub(crate) fn unmarked(path: &Path) -> Option<&Path> {
 
 /// The configuration of the runtime's `file`, and its text as a file of ours.
 pub(crate) fn load(file: &Path, credentials: bool) -> Result<Validated, ConfigErrors> {
-    let opened = Opened::new(file)?;
+    let opened = OpenedRuntime::new(file)?;
     let translation = translate(opened.table, &opened.environment, opened.findings)?;
     let validated = validate::validate(translation, &opened.environment, credentials)?;
     let config = Config { file: Some(marked(&opened.path)), ..validated.config };
@@ -50,16 +50,16 @@ pub(crate) fn load(file: &Path, credentials: bool) -> Result<Validated, ConfigEr
 }
 
 /// The effective configuration. It would be incomplete if a source is refused.
-pub(crate) fn read_effective(file: &Path) -> Result<(Config, Node), ConfigErrors> {
+pub(crate) fn read_effective(file: &Path) -> Result<(Config, ConfigNode), ConfigErrors> {
     let Validated { config, text, .. } = load(file, true)?;
     config.refusals().map_or(Ok(()), Err)?;
-    let environment = Opened::new(file)?.environment;
+    let environment = OpenedRuntime::new(file)?.environment;
     describe::effective(&Document::new(text.expose(), "translation", &environment, true))
 }
 
 /// Reads no connector file, so that a client works in any directory.
 pub(crate) fn read_admin_access(file: &Path) -> Result<Option<AdminAccess>, ConfigErrors> {
-    let Opened { table, environment, findings, .. } = Opened::new(file)?;
+    let OpenedRuntime { table, environment, findings, .. } = OpenedRuntime::new(file)?;
     let root = runtime::read(table, &environment, &findings).root;
     let text = Secret::from(root.node().toml());
     let access = read_access(&Document::new(text.expose(), "translation", &environment, true));
@@ -67,24 +67,24 @@ pub(crate) fn read_admin_access(file: &Path) -> Result<Option<AdminAccess>, Conf
 }
 
 /// The runtime's file and its environment.
-struct Opened {
+struct OpenedRuntime {
     /// Absolute, and a readable file.
     path: PathBuf,
-    table: Item,
+    table: TreeItem,
     environment: Environment<'static>,
-    findings: Findings,
+    findings: TranslationFindings,
 }
 
-impl Opened {
-    fn new(file: &Path) -> Result<Opened, ConfigErrors> {
-        let findings = Findings::default();
+impl OpenedRuntime {
+    fn new(file: &Path) -> Result<OpenedRuntime, ConfigErrors> {
+        let findings = TranslationFindings::default();
         let variables = std::env::vars_os()
             .filter_map(|(name, text)| Some((name.into_string().ok()?, text.into_string().ok()?)));
         let directory = std::env::current_dir().unwrap_or_default();
         let environment = Environment::new(&SystemDisk, directory, variables, &findings);
         let variable = environment.variable("IGGY_CONNECTORS_CONFIG_PATH");
         let named = Some(file).filter(|file| !file.as_os_str().is_empty());
-        let named = named.or(variable.as_ref().and_then(Item::text).map(Path::new));
+        let named = named.or(variable.as_ref().and_then(TreeItem::text).map(Path::new));
         let default = [DEFAULT_FILE, "/dev/null"].map(Path::new);
         let file = named.unwrap_or(if default[0].exists() { default[0] } else { default[1] });
         let Some(table) = directory::parse(file, &environment, &findings) else {
@@ -92,17 +92,17 @@ impl Opened {
             if errors.is_empty() {
                 let advice = "check the path after --iggy-connectors";
                 let said = words("the file does not exist", "the file of Iggy's runtime", advice);
-                errors.push(Place::of_file(file.display()).finding(said));
+                errors.push(KeyPlace::of_file(file.display()).finding(said));
             }
             return Err(ConfigErrors::new(errors));
         };
-        Ok(Opened { path: environment.absolute(file), table, environment, findings })
+        Ok(OpenedRuntime { path: environment.absolute(file), table, environment, findings })
     }
 }
 
 struct SystemDisk;
 
-impl Disk for SystemDisk {
+impl FileAccess for SystemDisk {
     fn read(&self, path: &Path) -> Result<Option<Secret>, String> {
         match read_bounded(path, MAX_FILE_BYTES) {
             Ok(Some(bytes)) => match str::from_utf8(&bytes) {

@@ -24,9 +24,9 @@ pub(crate) use load::{load, marked, read_admin_access, read_effective, unmarked}
 pub(crate) use validate::Validated;
 
 use self::environment::Environment;
-use self::input::Findings;
+use self::input::TranslationFindings;
 use self::runtime::Connectors;
-use self::tree::{Item, Place};
+use self::tree::{KeyPlace, TreeItem};
 use super::reader::words;
 use super::{ConfigError, ConfigErrors, IggyConnector};
 use crate::batch::SourceKey;
@@ -48,18 +48,18 @@ pub(crate) struct RefusedSource {
 
 struct Translation {
     /// The top-level table of a file of ours.
-    root: Item,
+    root: TreeItem,
     refused: Vec<RefusedSource>,
     warnings: Vec<ConfigError>,
     /// The key that says where the connectors are.
-    origin: Place,
+    origin: KeyPlace,
 }
 
 /// Translates the runtime's file and its connectors. Errors are those that stop every source.
 fn translate(
-    file: Item,
+    file: TreeItem,
     environment: &Environment<'_>,
-    findings: Findings,
+    findings: TranslationFindings,
 ) -> Result<Translation, ConfigErrors> {
     let runtime = runtime::read(file, environment, &findings);
     let (files, origin) = match &runtime.connectors {
@@ -76,11 +76,11 @@ fn translate(
     if !errors.is_empty() {
         return Err(ConfigErrors::new(errors));
     }
-    let runtime::Runtime { mut root, state_path, mut native_sources, .. } = runtime;
+    let runtime::RuntimeFile { mut root, state_path, mut native_sources, .. } = runtime;
     let (mut sources, mut clusters) = (root.place.table(), root.place.table());
     let mut refused: Vec<RefusedSource> = Vec::new();
     for file in files {
-        let (name, own) = (source_name(&file.key), Findings::default());
+        let (name, own) = (source_name(&file.key), TranslationFindings::default());
         let native = native_sources.remove(&name);
         let Some(mut source) = connector::read(file, &state_path, environment, &own) else {
             continue;

@@ -10,8 +10,8 @@ use ureq::http::{HeaderName, HeaderValue};
 
 use super::directory::{self, ConnectorFile, MAX_CONNECTORS};
 use super::environment::Environment;
-use super::input::{Findings, Input};
-use super::tree::{Item, Place, Value};
+use super::input::{ConnectorInput, TranslationFindings};
+use super::tree::{KeyPlace, TreeItem, TreeValue};
 use crate::config::reader::{dotted, short, words};
 use crate::config::transforms::mapping::{origin, redact};
 use crate::config::{ConfigError, value};
@@ -22,14 +22,14 @@ const MAX_DEPTH: usize = 32;
 
 /// The settings of `[connectors]`.
 pub(super) struct Provider {
-    pub base_url: Item,
+    pub base_url: TreeItem,
     /// Of the active configurations.
     url: Secret,
-    headers: Item,
-    timeout: Item,
+    headers: TreeItem,
+    timeout: TreeItem,
     retry: Retry,
-    data_path: Option<Item>,
-    error_path: Option<Item>,
+    data_path: Option<TreeItem>,
+    error_path: Option<TreeItem>,
 }
 
 struct Retry {
@@ -42,9 +42,9 @@ struct Retry {
 
 impl Provider {
     /// `None` after an error.
-    pub fn read(connectors: &mut Input<'_>) -> Option<Provider> {
+    pub fn read(connectors: &mut ConnectorInput<'_>) -> Option<Provider> {
         let findings = connectors.findings;
-        let base_url = connectors.require("base_url", Input::filled);
+        let base_url = connectors.require("base_url", ConnectorInput::filled);
         let (timeout, _) = duration(connectors, "timeout", "10s");
         let headers = connectors.table("request_headers").rest;
         for (name, item) in headers.entries() {
@@ -76,7 +76,7 @@ impl Provider {
     pub fn sources(
         &self,
         environment: &Environment<'_>,
-        findings: &Findings,
+        findings: &TranslationFindings,
     ) -> Result<Vec<ConnectorFile>, ConfigError> {
         let shown = redact(self.url.expose());
         let data = self.download(environment).and_then(|body| self.data(&body, &shown));
@@ -85,18 +85,18 @@ impl Provider {
             let advice = "check the provider, and base_url, request_headers and response";
             self.base_url.place.finding(words(seen, expected, advice))
         })?;
-        let sinks = data.get("sinks").map_or(&[][..], Item::entries);
+        let sinks = data.get("sinks").map_or(&[][..], TreeItem::entries);
         directory::warn_of_sinks(sinks.iter().map(|it| &*it.0), &self.base_url.place, findings);
         let Some(all) = data.remove("sources") else { return Ok(Vec::new()) };
-        let file = |(key, table): &(String, Item)| {
-            let mut input = Input::new(environment, findings, table.clone(), None);
+        let file = |(key, table): &(String, TreeItem)| {
+            let mut input = ConnectorInput::new(environment, findings, table.clone(), None);
             // As in Iggy, the member's name is the key.
             input.skip(&["type", "key"]);
             let mut file = directory::source(input, key)?;
             self.authenticate_mapping(&mut file.table);
             Some(file)
         };
-        Ok(Input::new(environment, findings, all, None)
+        Ok(ConnectorInput::new(environment, findings, all, None)
             .rest
             .entries()
             .iter()
@@ -105,7 +105,7 @@ impl Provider {
     }
 
     fn download(&self, environment: &Environment<'_>) -> Result<Vec<u8>, String> {
-        let header = |(name, item): &(String, Item)| Some((name.clone(), item.text()?.into()));
+        let header = |(name, item): &(String, TreeItem)| Some((name.clone(), item.text()?.into()));
         let headers: Vec<_> = self.headers.entries().iter().filter_map(header).collect();
         let timeout = value::duration(self.timeout.text().unwrap_or_default()).unwrap_or_default();
         let (mut retries, mut pause) = (0, self.retry.first);
@@ -122,7 +122,7 @@ impl Provider {
     }
 
     /// The part of the reply that has `sources` and `sinks`.
-    fn data(&self, body: &[u8], name: &str) -> Result<Item, String> {
+    fn data(&self, body: &[u8], name: &str) -> Result<TreeItem, String> {
         let reply = parse(body, name)?;
         if let Some(error) = self.error_path.as_ref().and_then(|path| find(&reply, path)) {
             let text = error.text().map_or_else(|| error.node().json(), str::to_owned);
@@ -141,7 +141,7 @@ impl Provider {
     }
 
     /// Gives Route's request the provider's headers and timeout, if it goes to the provider.
-    fn authenticate_mapping(&self, connector: &mut Item) {
+    fn authenticate_mapping(&self, connector: &mut TreeItem) {
         let route = connector.get("transforms").and_then(|all| all.get("route"));
         let Some((route, written)) = route.and_then(|it| Some((it, it.get("mapping_url")?))) else {
             return;
@@ -167,7 +167,7 @@ impl Provider {
 }
 
 impl Retry {
-    fn read(mut retry: Input<'_>) -> Retry {
+    fn read(mut retry: ConnectorInput<'_>) -> Retry {
         let is_enabled = retry.enabled("enabled", true).is_some();
         let [attempts, multiplier] =
             [("max_attempts", 3), ("backoff_multiplier", 2_u64)].map(|it| {
@@ -185,7 +185,11 @@ impl Retry {
     }
 }
 
-fn duration(input: &mut Input<'_>, key: &'static str, default: &str) -> (Item, Duration) {
+fn duration(
+    input: &mut ConnectorInput<'_>,
+    key: &'static str,
+    default: &str,
+) -> (TreeItem, Duration) {
     let item = input.text_or(key, default);
     let duration = value::duration(item.text().unwrap_or_default()).unwrap_or_else(|needed| {
         let said = words("not a usable duration", "a duration", format!("write {needed}"));
@@ -196,22 +200,22 @@ fn duration(input: &mut Input<'_>, key: &'static str, default: &str) -> (Item, D
 }
 
 /// The value at a path of keys and indexes, which dots join.
-fn find<'i>(reply: &'i Item, path: &Item) -> Option<&'i Item> {
+fn find<'i>(reply: &'i TreeItem, path: &TreeItem) -> Option<&'i TreeItem> {
     path.text()?.split('.').try_fold(reply, |item, step| match &item.value {
-        Value::List(items) => items.get(step.parse::<usize>().ok()?),
+        TreeValue::List(items) => items.get(step.parse::<usize>().ok()?),
         _ => item.get(step),
     })
 }
 
 /// The JSON document `name`. A member that is null is absent, as a key of a file would be.
-pub(super) fn parse(body: &[u8], name: &str) -> Result<Item, String> {
+pub(super) fn parse(body: &[u8], name: &str) -> Result<TreeItem, String> {
     let json = serde_json::from_slice(body).map_err(malformed)?;
-    item(json, Place::of_file(name), 0)
+    item(json, KeyPlace::of_file(name), 0)
 }
 
-fn item(json: &RawValue, place: Place, depth: usize) -> Result<Item, String> {
+fn item(json: &RawValue, place: KeyPlace, depth: usize) -> Result<TreeItem, String> {
     let text = json.get();
-    let inner = |json, key| item(json, Place { key, ..place.clone() }, depth + 1);
+    let inner = |json, key| item(json, KeyPlace { key, ..place.clone() }, depth + 1);
     let value = match text.as_bytes().first() {
         _ if depth > MAX_DEPTH => return Err(format!("the reply has over {MAX_DEPTH} levels")),
         Some(b'{') => {
@@ -223,19 +227,21 @@ fn item(json: &RawValue, place: Place, depth: usize) -> Result<Item, String> {
             let entries = members.into_iter().map(|(name, json)| {
                 inner(json, dotted(&place.key, &short(&name))).map(|item| (name, item))
             });
-            Value::Table(entries.collect::<Result<_, _>>()?)
+            TreeValue::Table(entries.collect::<Result<_, _>>()?)
         }
         Some(b'[') => {
             let all: Vec<&RawValue> = serde_json::from_str(text).map_err(malformed)?;
             let all = all.into_iter().enumerate();
             let items = all.map(|(at, json)| inner(json, format!("{}[{at}]", place.key)));
-            Value::List(items.collect::<Result<_, _>>()?)
+            TreeValue::List(items.collect::<Result<_, _>>()?)
         }
-        Some(b'"') => Value::Text(serde_json::from_str::<String>(text).map_err(malformed)?.into()),
+        Some(b'"') => {
+            TreeValue::Text(serde_json::from_str::<String>(text).map_err(malformed)?.into())
+        }
         Some(b'n') => return Err(format!("{} is null, which TOML cannot hold", place.key)),
-        _ => Value::Literal(text.to_owned()),
+        _ => TreeValue::Literal(text.to_owned()),
     };
-    Ok(Item { value, place })
+    Ok(TreeItem { value, place })
 }
 
 fn malformed(error: serde_json::Error) -> String {

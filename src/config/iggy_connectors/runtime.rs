@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use super::DESTINATION;
 use super::environment::{Environment, PREFIX};
-use super::input::{Findings, Input};
+use super::input::{ConnectorInput, TranslationFindings};
 use super::provider::Provider;
-use super::tree::{Item, Value};
+use super::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
 
 /// Our state directory within Iggy's, whose own files stay as they are.
@@ -22,26 +22,30 @@ const CORS_KEYS: &[&str] = &[
     "allow_private_network",
 ];
 
-pub(super) struct Runtime {
+pub(super) struct RuntimeFile {
     /// `daemon`, `admin` and `clusters` of a file of ours.
-    pub root: Item,
+    pub root: TreeItem,
     /// `None` after an error.
     pub connectors: Option<Connectors>,
     /// Iggy's state directory, as an absolute path.
     pub state_path: PathBuf,
     /// `[tidegate.sources]`, whose keys are added to those of the translation.
-    pub native_sources: Item,
+    pub native_sources: TreeItem,
 }
 
 /// Where the connectors are configured.
 pub(super) enum Connectors {
-    Directory(Item),
+    Directory(TreeItem),
     Provider(Box<Provider>),
 }
 
-pub(super) fn read(file: Item, environment: &Environment<'_>, findings: &Findings) -> Runtime {
+pub(super) fn read(
+    file: TreeItem,
+    environment: &Environment<'_>,
+    findings: &TranslationFindings,
+) -> RuntimeFile {
     let mut root = file.place.table();
-    let mut input = Input::new(environment, findings, file, Some(PREFIX.to_owned()));
+    let mut input = ConnectorInput::new(environment, findings, file, Some(PREFIX.to_owned()));
     let state = read_state(input.table("state"));
     let state_path = environment.absolute(state.text().unwrap_or_default());
     let mut daemon = root.place.table();
@@ -61,11 +65,11 @@ pub(super) fn read(file: Item, environment: &Environment<'_>, findings: &Finding
     let native_sources = native.table("sources").rest;
     native.rest.entries().iter().for_each(|(key, item)| root.put(key, item.clone()));
     input.finish();
-    Runtime { root, connectors, state_path, native_sources }
+    RuntimeFile { root, connectors, state_path, native_sources }
 }
 
 /// The path of the state directory.
-fn read_state(mut state: Input<'_>) -> Item {
+fn read_state(mut state: ConnectorInput<'_>) -> TreeItem {
     if let ("http", place) = state.word("storage", &["file", "http"]) {
         let advice = "save each source's state as source_KEY.state in state.path, and set \"file\"";
         let said = words("state behind HTTP is not available", "\"file\"", advice);
@@ -78,18 +82,18 @@ fn read_state(mut state: Input<'_>) -> Item {
     path
 }
 
-fn read_connectors(mut input: Input<'_>) -> Option<Connectors> {
+fn read_connectors(mut input: ConnectorInput<'_>) -> Option<Connectors> {
     let connectors = if input.word("config_type", &["local", "http"]).0 == "http" {
         input.skip(&["config_dir"]);
         Provider::read(&mut input).map(|it| Connectors::Provider(Box::new(it)))
     } else {
-        input.require("config_dir", Input::filled).map(Connectors::Directory)
+        input.require("config_dir", ConnectorInput::filled).map(Connectors::Directory)
     };
     input.finish();
     connectors
 }
 
-fn read_cluster(mut iggy: Input<'_>) -> Item {
+fn read_cluster(mut iggy: ConnectorInput<'_>) -> TreeItem {
     let mut cluster = iggy.place().table();
     cluster.put("address", iggy.text_or("address", "localhost:8090"));
     let login = ["username", "password"].map(|key| (key, iggy.text_or(key, "iggy")));
@@ -109,18 +113,18 @@ fn read_cluster(mut iggy: Input<'_>) -> Item {
 }
 
 /// `file:PATH` stands for the content of a file, and `~` in it for the home directory.
-fn token_or_file(token: Item, environment: &Environment<'_>) -> Item {
+fn token_or_file(token: TreeItem, environment: &Environment<'_>) -> TreeItem {
     let Some(path) = token.text().and_then(|text| text.strip_prefix("file:")) else { return token };
     let home = environment.variable("HOME");
-    let path = match (path.strip_prefix("~/"), home.as_ref().and_then(Item::text)) {
+    let path = match (path.strip_prefix("~/"), home.as_ref().and_then(TreeItem::text)) {
         (Some(rest), Some(home)) => Path::new(home).join(rest),
         _ => PathBuf::from(path),
     };
-    token.place.item(Value::File(environment.absolute(path).to_string_lossy().into_owned()))
+    token.place.item(TreeValue::File(environment.absolute(path).to_string_lossy().into_owned()))
 }
 
 /// `[admin]`, unless the interface is disabled.
-fn read_http(mut http: Input<'_>) -> Option<Item> {
+fn read_http(mut http: ConnectorInput<'_>) -> Option<TreeItem> {
     let findings = http.findings;
     let is_enabled = http.enabled("enabled", true).is_some();
     let mut admin = http.place().table();
@@ -147,12 +151,12 @@ fn read_http(mut http: Input<'_>) -> Option<Item> {
         findings.warn(&place, words("the admin interface sends no CORS headers", "false", advice));
     }
     cors.skip(CORS_KEYS);
-    [metrics, tls, cors, http].into_iter().for_each(Input::finish);
+    [metrics, tls, cors, http].into_iter().for_each(ConnectorInput::finish);
     is_enabled.then_some(admin)
 }
 
 /// The address, or its port on loopback if others would reach it without a key.
-fn listen(address: Item, has_key: bool, findings: &Findings) -> Item {
+fn listen(address: TreeItem, has_key: bool, findings: &TranslationFindings) -> TreeItem {
     let address = super::plugins::numeric_address(address);
     let parsed = address.text().and_then(|text| text.parse::<SocketAddr>().ok());
     let Some(exposed) = parsed.filter(|it| !has_key && !it.ip().is_loopback()) else {
@@ -164,7 +168,7 @@ fn listen(address: Item, has_key: bool, findings: &Findings) -> Item {
     address.place.item(format!("127.0.0.1:{}", exposed.port()).as_str())
 }
 
-fn read_telemetry(mut telemetry: Input<'_>) {
+fn read_telemetry(mut telemetry: ConnectorInput<'_>) {
     if let Some(place) = telemetry.enabled("enabled", false) {
         let advice = "collect the log from standard error and scrape /metrics, and set false";
         let said = words("nothing is exported to OpenTelemetry", "false", advice);

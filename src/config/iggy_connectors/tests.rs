@@ -11,7 +11,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::environment::Disk;
+use super::environment::FileAccess;
 use super::*;
 use crate::config::{Config, Credentials, Edit, FieldTransform, FieldValue, Transform};
 use crate::http_client::Failure;
@@ -31,7 +31,7 @@ struct Setup {
     calls: RefCell<Vec<String>>,
 }
 
-impl Disk for Setup {
+impl FileAccess for Setup {
     fn read(&self, path: &Path) -> Result<Option<Secret>, String> {
         Ok(self.files.get(path).map(|text| text.as_str().into()))
     }
@@ -83,10 +83,10 @@ impl Setup {
     }
 
     fn load(&self) -> Result<Validated, ConfigErrors> {
-        let findings = Findings::default();
+        let findings = TranslationFindings::default();
         let environment = Environment::new(self, "/w/d".into(), self.variables.clone(), &findings);
         let connectors = if self.runtime.contains("[connectors]") { "" } else { RUNTIME };
-        let file = Item::parse(&format!("{}\n{connectors}", self.runtime), "config.toml")?;
+        let file = TreeItem::parse(&format!("{}\n{connectors}", self.runtime), "config.toml")?;
         validate::validate(translate(file, &environment, findings)?, &environment, true)
     }
 

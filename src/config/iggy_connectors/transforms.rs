@@ -2,16 +2,16 @@
 //! Iggy's, but Iggy ignores unknown keys and Tidegate refuses them, so the translation removes
 //! those.
 
-use super::input::Input;
-use super::tree::{Item, Value};
+use super::input::ConnectorInput;
+use super::tree::{TreeItem, TreeValue};
 use crate::config::describe::keys;
 use crate::config::reader::words;
 
 /// The transforms that are not disabled, in the order of the file. Iggy's order is arbitrary.
-pub(super) fn read(all: &Input<'_>) -> Vec<(String, Item)> {
+pub(super) fn read(all: &ConnectorInput<'_>) -> Vec<(String, TreeItem)> {
     let mut enabled = Vec::new();
     for (name, table) in all.rest.entries() {
-        if table.get("enabled").and_then(Item::literal::<bool>) == Some(false) {
+        if table.get("enabled").and_then(TreeItem::literal::<bool>) == Some(false) {
             continue;
         }
         if name.ends_with("_convert") {
@@ -29,8 +29,8 @@ pub(super) fn read(all: &Input<'_>) -> Vec<(String, Item)> {
 }
 
 /// `table` with only the keys of `described` in `keys.toml`, and likewise the tables in its lists.
-fn known(all: &Input<'_>, described: &str, table: Item) -> Item {
-    if !matches!(table.value, Value::Table(_)) {
+fn known(all: &ConnectorInput<'_>, described: &str, table: TreeItem) -> TreeItem {
+    if !matches!(table.value, TreeValue::Table(_)) {
         return table;
     }
     let mut kept = table.place.table();
@@ -43,7 +43,7 @@ fn known(all: &Input<'_>, described: &str, table: Item) -> Item {
             (_, "patterns") => Some("field_pattern"),
             _ => None,
         };
-        if let (Value::List(entries), Some(described)) = (&mut item.value, of_entries) {
+        if let (TreeValue::List(entries), Some(described)) = (&mut item.value, of_entries) {
             *entries = entries.drain(..).map(|it| known(all, described, it)).collect();
         }
         kept.put(key, item);

@@ -7,27 +7,27 @@ use std::collections::BTreeMap;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::config::describe::{Entry, Node, Origin};
-use crate::config::reader::{Document, Words, dotted};
+use crate::config::describe::{ConfigNode, NodeEntry, ValueOrigin};
+use crate::config::reader::{Document, FindingText, dotted};
 use crate::config::{ConfigError, ConfigErrors, Position, SystemSecrets, secret};
 use crate::secret::Secret;
 
 /// A key in one of the user's files, or a variable.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Place {
+pub(super) struct KeyPlace {
     pub file: String,
     pub at: Option<Position>,
     pub key: String,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Item {
-    pub value: Value,
-    pub place: Place,
+pub(super) struct TreeItem {
+    pub value: TreeValue,
+    pub place: KeyPlace,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Value {
+pub(super) enum TreeValue {
     /// A string in which `${` is literal.
     Text(Secret),
     /// A number or a boolean, as TOML writes it.
@@ -41,65 +41,65 @@ pub(super) enum Value {
     },
     /// The content of the file with this absolute path.
     File(String),
-    List(Vec<Item>),
+    List(Vec<TreeItem>),
     /// In the order of the file.
-    Table(Vec<(String, Item)>),
+    Table(Vec<(String, TreeItem)>),
 }
 
-impl Place {
-    pub fn of_file(file: impl ToString) -> Place {
-        Place { file: file.to_string(), ..Place::default() }
+impl KeyPlace {
+    pub fn of_file(file: impl ToString) -> KeyPlace {
+        KeyPlace { file: file.to_string(), ..KeyPlace::default() }
     }
 
     /// The place that an absent key of this table would have.
-    pub fn child(&self, key: &str) -> Place {
-        Place { key: dotted(&self.key, key), ..self.clone() }
+    pub fn child(&self, key: &str) -> KeyPlace {
+        KeyPlace { key: dotted(&self.key, key), ..self.clone() }
     }
 
-    pub fn finding(&self, Words { seen, expected, advice }: Words) -> ConfigError {
-        let Place { file, at, key } = self.clone();
+    pub fn finding(&self, FindingText { seen, expected, advice }: FindingText) -> ConfigError {
+        let KeyPlace { file, at, key } = self.clone();
         ConfigError { file, at, key, seen, expected, advice }
     }
 
-    pub fn item(&self, value: impl Into<Value>) -> Item {
-        Item { value: value.into(), place: self.clone() }
+    pub fn item(&self, value: impl Into<TreeValue>) -> TreeItem {
+        TreeItem { value: value.into(), place: self.clone() }
     }
 
-    pub fn table(&self) -> Item {
-        self.item(Value::Table(Vec::new()))
-    }
-}
-
-impl From<&str> for Value {
-    fn from(text: &str) -> Value {
-        Value::Text(text.into())
+    pub fn table(&self) -> TreeItem {
+        self.item(TreeValue::Table(Vec::new()))
     }
 }
 
-impl From<bool> for Value {
-    fn from(value: bool) -> Value {
-        Value::Literal(value.to_string())
+impl From<&str> for TreeValue {
+    fn from(text: &str) -> TreeValue {
+        TreeValue::Text(text.into())
     }
 }
 
-impl From<u64> for Value {
-    fn from(value: u64) -> Value {
-        Value::Literal(value.to_string())
+impl From<bool> for TreeValue {
+    fn from(value: bool) -> TreeValue {
+        TreeValue::Literal(value.to_string())
     }
 }
 
-impl Item {
+impl From<u64> for TreeValue {
+    fn from(value: u64) -> TreeValue {
+        TreeValue::Literal(value.to_string())
+    }
+}
+
+impl TreeItem {
     /// The table that is the file `name`.
-    pub fn parse(text: &str, name: &str) -> Result<Item, ConfigErrors> {
+    pub fn parse(text: &str, name: &str) -> Result<TreeItem, ConfigErrors> {
         let root = crate::config::parse_toml(&Document::new(text, name, &SystemSecrets, false))?;
         let starts = text.match_indices('\n').map(|(at, _)| at + 1);
         let file = ParsedFile { text, line_starts: [0].into_iter().chain(starts).collect() };
-        Ok(file.table(&root, Place::of_file(name)))
+        Ok(file.table(&root, KeyPlace::of_file(name)))
     }
 
     pub fn text(&self) -> Option<&str> {
         match &self.value {
-            Value::Text(text) | Value::Variable { text, .. } => Some(text.expose()),
+            TreeValue::Text(text) | TreeValue::Variable { text, .. } => Some(text.expose()),
             _ => None,
         }
     }
@@ -107,98 +107,103 @@ impl Item {
     /// The number or boolean that the item is, or that its variable spells.
     pub fn literal<T: std::str::FromStr>(&self) -> Option<T> {
         match self.clone().typed().value {
-            Value::Literal(text) => text.parse().ok(),
+            TreeValue::Literal(text) => text.parse().ok(),
             _ => None,
         }
     }
 
     /// Gives a variable the type that Iggy guesses from its text.
-    pub fn typed(self) -> Item {
-        let Value::Variable { text, .. } = &self.value else { return self };
+    pub fn typed(self) -> TreeItem {
+        let TreeValue::Variable { text, .. } = &self.value else { return self };
         let text = text.expose();
         let value = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             Some(list) => {
-                let element = |it| self.place.item(guess(it).unwrap_or_else(|| Value::from(it)));
-                Some(Value::List(elements(list).map(element).collect()))
+                let element =
+                    |it| self.place.item(guess(it).unwrap_or_else(|| TreeValue::from(it)));
+                Some(TreeValue::List(elements(list).map(element).collect()))
             }
             None => guess(text),
         };
-        Item { value: value.unwrap_or(self.value), place: self.place }
+        TreeItem { value: value.unwrap_or(self.value), place: self.place }
     }
 
     /// The string with `prefix` in front.
-    pub fn prefixed(self, prefix: &'static str) -> Item {
+    pub fn prefixed(self, prefix: &'static str) -> TreeItem {
         let text = Secret::from(format!("{prefix}{}", self.text().unwrap_or_default()));
         self.place.item(match self.value {
-            Value::Variable { name, .. } => Value::Variable { name, prefix, text },
-            _ => Value::Text(text),
+            TreeValue::Variable { name, .. } => TreeValue::Variable { name, prefix, text },
+            _ => TreeValue::Text(text),
         })
     }
 
     /// The entries of a table; any other value has none.
-    pub fn entries(&self) -> &[(String, Item)] {
-        if let Value::Table(entries) = &self.value { entries } else { &[] }
+    pub fn entries(&self) -> &[(String, TreeItem)] {
+        if let TreeValue::Table(entries) = &self.value { entries } else { &[] }
     }
 
-    pub fn get(&self, key: &str) -> Option<&Item> {
+    pub fn get(&self, key: &str) -> Option<&TreeItem> {
         self.entries().iter().find(|(name, _)| name == key).map(|(_, item)| item)
     }
 
-    pub fn remove(&mut self, key: &str) -> Option<Item> {
-        let Value::Table(entries) = &mut self.value else { return None };
+    pub fn remove(&mut self, key: &str) -> Option<TreeItem> {
+        let TreeValue::Table(entries) = &mut self.value else { return None };
         Some(entries.remove(entries.iter().position(|(name, _)| name == key)?).1)
     }
 
     /// Adds a key to a table. Two tables are merged, and any other value is replaced.
-    pub fn put(&mut self, key: &str, item: impl Into<Option<Item>>) {
-        let (Value::Table(entries), Some(item)) = (&mut self.value, item.into()) else { return };
+    pub fn put(&mut self, key: &str, item: impl Into<Option<TreeItem>>) {
+        let (TreeValue::Table(entries), Some(item)) = (&mut self.value, item.into()) else {
+            return;
+        };
         let Some((_, old)) = entries.iter_mut().find(|(name, _)| name == key) else {
             return entries.push((key.to_owned(), item));
         };
-        match (matches!(old.value, Value::Table(_)), item.value) {
-            (true, Value::Table(more)) => more.into_iter().for_each(|(key, it)| old.put(&key, it)),
-            (_, value) => *old = Item { value, place: item.place },
+        match (matches!(old.value, TreeValue::Table(_)), item.value) {
+            (true, TreeValue::Table(more)) => {
+                more.into_iter().for_each(|(key, it)| old.put(&key, it))
+            }
+            (_, value) => *old = TreeItem { value, place: item.place },
         }
     }
 
     /// Adds a value that the user did not write. Its place is that of the table.
-    pub fn set(&mut self, key: &str, value: impl Into<Value>) {
+    pub fn set(&mut self, key: &str, value: impl Into<TreeValue>) {
         self.put(key, self.place.item(value));
     }
 
     /// Removes a key from the table under `table`.
-    pub fn remove_from(&mut self, table: &str, key: &str) -> Option<Item> {
-        let Value::Table(entries) = &mut self.value else { return None };
+    pub fn remove_from(&mut self, table: &str, key: &str) -> Option<TreeItem> {
+        let TreeValue::Table(entries) = &mut self.value else { return None };
         entries.iter_mut().find(|(name, _)| name == table)?.1.remove(key)
     }
 
     /// The item as our files write it.
-    pub fn node(&self) -> Node {
+    pub fn node(&self) -> ConfigNode {
         match &self.value {
-            Value::Literal(text) => Node::Literal(text.clone()),
-            Value::Variable { name, prefix, .. } if secret::is_variable_name(name) => {
-                Node::Text(format!("{prefix}${{env:{name}}}"))
+            TreeValue::Literal(text) => ConfigNode::Literal(text.clone()),
+            TreeValue::Variable { name, prefix, .. } if secret::is_variable_name(name) => {
+                ConfigNode::Text(format!("{prefix}${{env:{name}}}"))
             }
-            Value::Text(text) | Value::Variable { text, .. } => text.expose().into(),
-            Value::File(path) => Node::Text(format!("${{file:{path}}}")),
-            Value::List(items) => Node::List(items.iter().map(Item::node).collect()),
-            Value::Table(entries) => {
-                let entry = |(key, item): &(String, Item)| Entry {
+            TreeValue::Text(text) | TreeValue::Variable { text, .. } => text.expose().into(),
+            TreeValue::File(path) => ConfigNode::Text(format!("${{file:{path}}}")),
+            TreeValue::List(items) => ConfigNode::List(items.iter().map(TreeItem::node).collect()),
+            TreeValue::Table(entries) => {
+                let entry = |(key, item): &(String, TreeItem)| NodeEntry {
                     key: key.clone(),
                     value: item.node(),
-                    origin: Origin::File,
+                    origin: ValueOrigin::File,
                 };
-                Node::Table(entries.iter().map(entry).collect())
+                ConfigNode::Table(entries.iter().map(entry).collect())
             }
         }
     }
 
     /// This item and all below it, by the paths that the reader gives them.
-    pub fn by_path(&self) -> BTreeMap<String, &Item> {
+    pub fn by_path(&self) -> BTreeMap<String, &TreeItem> {
         let (mut all, mut open) = (BTreeMap::new(), vec![(String::new(), self)]);
         while let Some((path, item)) = open.pop() {
             open.extend(item.entries().iter().map(|(key, it)| (dotted(&path, key), it)));
-            if let Value::List(items) = &item.value {
+            if let TreeValue::List(items) = &item.value {
                 open.extend(items.iter().enumerate().map(|(at, it)| (format!("{path}[{at}]"), it)));
             }
             all.insert(path, item);
@@ -208,11 +213,11 @@ impl Item {
 }
 
 /// The boolean or number that `text` spells.
-fn guess(text: &str) -> Option<Value> {
+fn guess(text: &str) -> Option<TreeValue> {
     let boolean = text.to_ascii_lowercase().parse::<bool>().map(|it| it.to_string());
     let float = || text.parse::<f64>().ok().filter(|it| it.is_finite()).map(|it| format!("{it:?}"));
     let integer = text.parse::<i128>().map(|it| it.to_string());
-    boolean.ok().or(integer.ok()).or_else(float).map(Value::Literal)
+    boolean.ok().or(integer.ok()).or_else(float).map(TreeValue::Literal)
 }
 
 /// The elements of a list without its brackets. Double quotes protect a comma.
@@ -234,14 +239,14 @@ struct ParsedFile<'t> {
 }
 
 impl ParsedFile<'_> {
-    fn place(&self, parent: &Place, key: String, offset: usize) -> Place {
+    fn place(&self, parent: &KeyPlace, key: String, offset: usize) -> KeyPlace {
         let line = self.line_starts.partition_point(|start| *start <= offset);
         let start = self.line_starts[line - 1];
         let column = self.text.get(start..offset).map_or(0, |it| it.chars().count()) + 1;
-        Place { file: parent.file.clone(), at: Some(Position { line, column }), key }
+        KeyPlace { file: parent.file.clone(), at: Some(Position { line, column }), key }
     }
 
-    fn table(&self, table: &DeTable<'_>, place: Place) -> Item {
+    fn table(&self, table: &DeTable<'_>, place: KeyPlace) -> TreeItem {
         let mut members: Vec<_> = table.iter().collect();
         members.sort_by_key(|(name, _)| name.span().start);
         let entries = members.into_iter().map(|(name, value)| {
@@ -249,18 +254,18 @@ impl ParsedFile<'_> {
             let item = self.item(value, self.place(&place, key, name.span().start));
             (name.get_ref().to_string(), item)
         });
-        Item { value: Value::Table(entries.collect()), place }
+        TreeItem { value: TreeValue::Table(entries.collect()), place }
     }
 
     // The TOML parser limits the nesting, and with it this recursion.
-    fn item(&self, value: &Spanned<DeValue<'_>>, place: Place) -> Item {
+    fn item(&self, value: &Spanned<DeValue<'_>>, place: KeyPlace) -> TreeItem {
         let value = match value.get_ref() {
             DeValue::Table(table) => return self.table(table, place),
-            DeValue::String(text) => Value::from(&**text),
-            DeValue::Boolean(value) => Value::from(*value),
-            DeValue::Datetime(date) => Value::from(date.to_string().as_str()),
-            DeValue::Float(number) => Value::Literal(number.as_str().to_owned()),
-            DeValue::Integer(number) => Value::Literal(
+            DeValue::String(text) => TreeValue::from(&**text),
+            DeValue::Boolean(value) => TreeValue::from(*value),
+            DeValue::Datetime(date) => TreeValue::from(date.to_string().as_str()),
+            DeValue::Float(number) => TreeValue::Literal(number.as_str().to_owned()),
+            DeValue::Integer(number) => TreeValue::Literal(
                 i128::from_str_radix(number.as_str(), number.radix())
                     .map_or_else(|_| number.to_string(), |number| number.to_string()),
             ),
@@ -269,9 +274,9 @@ impl ParsedFile<'_> {
                     let key = format!("{}[{index}]", place.key);
                     self.item(item, self.place(&place, key, item.span().start))
                 });
-                Value::List(items.collect())
+                TreeValue::List(items.collect())
             }
         };
-        Item { value, place }
+        TreeItem { value, place }
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::tree::{Item, Value};
+use super::tree::{TreeItem, TreeValue};
 use super::{RefusedSource, Translation, upstream_cluster};
 use crate::config::reader::{Document, words};
 use crate::config::{Config, ConfigError, ConfigErrors, IggyConnector, Secrets};
@@ -33,7 +33,7 @@ pub(super) fn validate(
             }
             root.remove_from("clusters", &upstream_cluster(key));
         }
-        let sources = root.get("sources").map_or(&[][..], Item::entries);
+        let sources = root.get("sources").map_or(&[][..], TreeItem::entries);
         let refusals = || refused.iter().flat_map(|it| it.errors.clone()).collect::<Vec<_>>();
         if sources.is_empty() {
             let advice = "add a connector with type = \"source\" and enabled = true";
@@ -75,15 +75,15 @@ pub(super) fn validate(
 }
 
 /// The reader has not accepted this source, so its name stands in for a key that is not plain.
-fn identity_of(name: &str, source: &Item) -> Option<IggyConnector> {
+fn identity_of(name: &str, source: &TreeItem) -> Option<IggyConnector> {
     let table = source.get("iggy_connector")?;
-    let text = |key: &str| table.get(key).and_then(Item::text).map(str::to_owned);
+    let text = |key: &str| table.get(key).and_then(TreeItem::text).map(str::to_owned);
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     Some(IggyConnector {
         key: text("key").filter(|key| key.chars().all(is_plain)).unwrap_or_else(|| name.to_owned()),
         name: text("name").unwrap_or_default(),
         path: text("path").unwrap_or_default(),
-        version: table.get("version").and_then(Item::literal),
+        version: table.get("version").and_then(TreeItem::literal),
         schema: text("schema"),
     })
 }
@@ -95,16 +95,16 @@ fn is_about(source: &str, path: &str) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-fn variables(root: &Item) -> Vec<String> {
+fn variables(root: &TreeItem) -> Vec<String> {
     let names = root.by_path().into_values().filter_map(|item| match &item.value {
-        Value::Variable { name, .. } => Some(name.clone()),
+        TreeValue::Variable { name, .. } => Some(name.clone()),
         _ => None,
     });
     names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
 /// Gives findings about the text of `root` the places of the values that they are about.
-pub(super) fn relocate(root: &Item, findings: &[ConfigError]) -> Vec<ConfigError> {
+pub(super) fn relocate(root: &TreeItem, findings: &[ConfigError]) -> Vec<ConfigError> {
     let items = root.by_path();
     let relocated = findings.iter().map(|finding| {
         let path = &finding.key;

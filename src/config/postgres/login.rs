@@ -9,7 +9,7 @@ const POOLED: &str = "pooled";
 
 /// What the start-up message says besides the role and the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Login<'p> {
+pub(crate) struct StartupParameters<'p> {
     pub application_name: &'p str,
     /// libpq's `options`; empty if there are none.
     pub options: &'p str,
@@ -17,7 +17,7 @@ pub(crate) struct Login<'p> {
     pub may_be_pooled: bool,
 }
 
-impl Login<'_> {
+impl StartupParameters<'_> {
     /// The value of [`PostgresPlan::application_name`].
     pub(super) fn pack(self) -> String {
         let pooled = if self.may_be_pooled { POOLED } else { "" };
@@ -26,15 +26,15 @@ impl Login<'_> {
 }
 
 impl PostgresPlan {
-    pub(crate) fn login(&self) -> Login<'_> {
+    pub(crate) fn login(&self) -> StartupParameters<'_> {
         let mut parts = self.application_name.split('\0');
         let [application_name, options, pooled] = [(); 3].map(|()| parts.next().unwrap_or(""));
-        Login { application_name, options, may_be_pooled: pooled == POOLED }
+        StartupParameters { application_name, options, may_be_pooled: pooled == POOLED }
     }
 
     /// The plan of a client that keeps its settings local to each transaction.
     pub(crate) fn into_pooled(self) -> PostgresPlan {
-        let application_name = Login { may_be_pooled: true, ..self.login() }.pack();
+        let application_name = StartupParameters { may_be_pooled: true, ..self.login() }.pack();
         PostgresPlan { application_name, ..self }
     }
 }

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::conninfo::{EXAMPLE, Raw};
-use super::login::Login;
+use super::login::StartupParameters;
 use super::{
     ChannelBinding, ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode, TargetSession,
     error,
@@ -19,11 +19,11 @@ use crate::secret::Secret;
 #[derive(Clone, Copy)]
 pub(super) struct Parameter {
     pub(super) name: &'static str,
-    usage: Usage,
+    usage: ParameterUsage,
 }
 
 #[derive(Clone, Copy)]
-enum Usage {
+enum ParameterUsage {
     Used,
     /// Only these values, which match the fixed behaviour, are accepted.
     Fixed(&'static [&'static str]),
@@ -92,10 +92,12 @@ const MOST_HOSTS: usize = 64;
 
 /// The parameter of that name.
 pub(super) fn find(name: &str) -> Result<Parameter, ConnInfoError> {
-    let used = USED.iter().map(|name| Parameter { name, usage: Usage::Used });
-    let fixed = FIXED.iter().map(|(name, values)| Parameter { name, usage: Usage::Fixed(values) });
-    let refused =
-        REFUSED.iter().map(|(name, advice)| Parameter { name, usage: Usage::Refused(advice) });
+    let used = USED.iter().map(|name| Parameter { name, usage: ParameterUsage::Used });
+    let fixed =
+        FIXED.iter().map(|(name, values)| Parameter { name, usage: ParameterUsage::Fixed(values) });
+    let refused = REFUSED
+        .iter()
+        .map(|(name, advice)| Parameter { name, usage: ParameterUsage::Refused(advice) });
     let mut all = used.chain(fixed).chain(refused);
     if let Some(found) = all.find(|parameter| parameter.name == name) {
         return Ok(found);
@@ -126,14 +128,14 @@ pub(super) fn all_names() -> impl Iterator<Item = &'static str> {
 pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
     for (parameter, value) in raw.iter() {
         match parameter.usage {
-            Usage::Used => {}
-            Usage::Fixed(values)
+            ParameterUsage::Used => {}
+            ParameterUsage::Fixed(values)
                 if value.is_empty() || values.iter().any(|it| it.eq_ignore_ascii_case(value)) => {}
-            Usage::Fixed(values) => {
+            ParameterUsage::Fixed(values) => {
                 let seen = format!("another value of {}", parameter.name);
                 return Err(error(seen, list(values), "remove the parameter"));
             }
-            Usage::Refused(advice) => {
+            ParameterUsage::Refused(advice) => {
                 let seen = format!("the parameter {}", parameter.name);
                 return Err(error(seen, format!("one of {}", list(USED)), advice));
             }
@@ -143,12 +145,12 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
         return Err(error("no user", EXAMPLE, "add the role to log in as"));
     };
     let hosts = hosts(&raw)?;
-    let tls = Tls::read(&raw, hosts.iter().all(PostgresHost::is_local))?;
+    let tls = TlsParameters::read(&raw, hosts.iter().all(PostgresHost::is_local))?;
     let name = plain(&raw, "application_name")?;
     let name = name.or(plain(&raw, "fallback_application_name")?);
     let options = plain(&raw, "options")?.unwrap_or_default();
     let application_name = name.as_deref().unwrap_or("tidegate");
-    let login = Login { application_name, options: &options, may_be_pooled: false };
+    let login = StartupParameters { application_name, options: &options, may_be_pooled: false };
     let wait = number(&raw, "connect_timeout", 1..=3600, "seconds")?;
     Ok(PostgresPlan {
         hosts,
@@ -222,7 +224,7 @@ fn host(name: &str, port: &str) -> Result<PostgresHost, ConnInfoError> {
     Ok(PostgresHost::Tcp { host: name.to_owned(), port })
 }
 
-struct Tls {
+struct TlsParameters {
     mode: SslMode,
     direct: bool,
     root_cert: Option<RootCert>,
@@ -230,9 +232,9 @@ struct Tls {
     channel_binding: ChannelBinding,
 }
 
-impl Tls {
+impl TlsParameters {
     /// Unlike in libpq, a remote host must present a valid certificate unless the string opts out.
-    fn read(raw: &Raw, is_local: bool) -> Result<Tls, ConnInfoError> {
+    fn read(raw: &Raw, is_local: bool) -> Result<TlsParameters, ConnInfoError> {
         let root_cert = match raw.value("sslrootcert") {
             Some(word) if word.eq_ignore_ascii_case("system") => Some(RootCert::System),
             _ => path(raw, "sslrootcert")?.map(RootCert::File),
@@ -268,7 +270,7 @@ impl Tls {
                 return Err(error("one of sslcert and sslkey", expected, "add the other"));
             }
         };
-        Ok(Tls { mode, direct, root_cert, client_cert, channel_binding })
+        Ok(TlsParameters { mode, direct, root_cert, client_cert, channel_binding })
     }
 }
 

@@ -12,7 +12,7 @@ pub(super) mod segment_size;
 
 use self::admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
 use super::capture_plan::{TableName, Tables};
-use super::reader::{Section, Text, words};
+use super::reader::{ExpandedText, Section, words};
 use super::routed::DeliveryPlan;
 use super::routing_plan::{
     AdmissionPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan, TopicDefaults,
@@ -342,7 +342,7 @@ fn read_by_table<'t>(routing: &Section<'t>) -> Option<Vec<TableEntry<'t>>> {
     // In the order of the file.
     sections.sort_by_key(|(_, entry)| entry.at());
     for (key, entry) in sections {
-        let text = Text { value: key.to_owned(), shown: key.to_owned() };
+        let text = ExpandedText { value: key.to_owned(), shown: key.to_owned() };
         let table = match parse_table(&text) {
             Ok(table) => table,
             Err(said) => {

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, HeaderName, PROXY_AUTHORIZATION};
 
-use self::endpoints::Endpoints;
+use self::endpoints::EndpointEntries;
 use self::listener::ListenerPlan;
 use self::signature::SignaturePlan;
 use super::{SourcePlan, SourceTable, delivery};
 use crate::batch::SourceKey;
-use crate::config::reader::{Section, Text, short, words};
+use crate::config::reader::{ExpandedText, Section, short, words};
 use crate::config::routing::read_payload_routing;
 use crate::config::{AdminToken, DeliveryPlan};
 use crate::secret::Secret;
@@ -39,7 +39,7 @@ pub(crate) struct HttpPlan {
     pub listener: ListenerPlan,
     /// Compared byte for byte with the path of a request. `token` and `signature` guard only this.
     pub path: Option<String>,
-    pub endpoints: Endpoints,
+    pub endpoints: EndpointEntries,
     /// Bodies, replies and `/health` are those of Iggy's `http` source.
     pub iggy_api: bool,
     /// With `include_http_metadata`, the name that each message carries.
@@ -231,7 +231,7 @@ fn read_forward_headers(
 fn published_header(
     section: &Section<'_>,
     key: &str,
-    text: &Text,
+    text: &ExpandedText,
     token_header: Option<&HeaderName>,
 ) -> Option<HeaderName> {
     let name = header_name(section, key, text)?;
@@ -248,7 +248,7 @@ fn published_header(
     None
 }
 
-fn header_name(section: &Section<'_>, key: &str, text: &Text) -> Option<HeaderName> {
+fn header_name(section: &Section<'_>, key: &str, text: &ExpandedText) -> Option<HeaderName> {
     let name = HeaderName::from_bytes(text.value.as_bytes()).ok();
     let name = name.filter(|name| name.as_str().len() <= MAX_HEADER_NAME_BYTES);
     if name.is_none() {

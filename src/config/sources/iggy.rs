@@ -17,7 +17,7 @@ use super::{
     read_topic,
 };
 use crate::config::budget::LARGEST_BATCH;
-use crate::config::clusters::Clusters;
+use crate::config::clusters::DeclaredClusters;
 use crate::config::idle_pace::IdlePace;
 use crate::config::mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, MirrorOptions};
 use crate::config::plan::{
@@ -66,7 +66,7 @@ pub struct Edge {
 pub(super) fn read(
     key: &str,
     section: &Section<'_>,
-    clusters: &Clusters,
+    clusters: &DeclaredClusters,
     edges: &mut Vec<Edge>,
 ) -> Option<(MirrorPlan, MirrorOptions)> {
     section.refuse_unknown("iggy");

@@ -27,10 +27,10 @@ use std::time::Duration;
 use self::poller::{elasticsearch, influxdb};
 use super::capture_options::CaptureOptions;
 use super::capture_plan::CapturePlan;
-use super::clusters::Clusters;
+use super::clusters::DeclaredClusters;
 use super::mirror_options::MirrorOptions;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
-use super::reader::{Section, Words, list, short, words};
+use super::reader::{FindingText, Section, list, short, words};
 use super::routed::{DeliveryPlan, RoutedPlan};
 use super::value::{show_duration, show_size};
 use crate::batch::{SourceKey, TopicName};
@@ -68,7 +68,7 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
 type ReadRouted = fn(&SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)>;
 
 /// The name of a kind, and its reader if it is routed.
-type Kind = (&'static str, Option<ReadRouted>);
+type KindReader = (&'static str, Option<ReadRouted>);
 
 /// One `[sources.<key>]` table, and the settings from elsewhere in the file that its keys refer to.
 struct SourceTable<'a> {
@@ -76,13 +76,13 @@ struct SourceTable<'a> {
     /// The kind, which is also the name of its table in `keys.toml`.
     kind: &'static str,
     section: &'a Section<'a>,
-    clusters: &'a Clusters,
+    clusters: &'a DeclaredClusters,
     drain_timeout: Option<Duration>,
 }
 
 /// The sources of a file. A source with errors of its own is left out.
 #[derive(Default)]
-pub(super) struct Sources {
+pub(super) struct DeclaredSources {
     pub mirrors: Vec<Arc<MirrorPlan>>,
     pub mirror_options: BTreeMap<SourceKey, Arc<MirrorOptions>>,
     /// Every readable entry of every `include`, for the checks across sources.
@@ -90,10 +90,10 @@ pub(super) struct Sources {
     /// The dotted path and the byte offset of each mirror's table.
     pub mirror_places: BTreeMap<SourceKey, (String, usize)>,
     pub imports: BTreeMap<SourceKey, PathBuf>,
-    pub routed: Vec<Routed>,
+    pub routed: Vec<LocatedRouted>,
 }
 
-impl Sources {
+impl DeclaredSources {
     fn add_mirror(&mut self, section: &Section<'_>, plan: MirrorPlan, options: MirrorOptions) {
         self.mirror_places.insert(plan.key.clone(), (section.path().to_owned(), section.at()));
         self.mirror_options.insert(plan.key.clone(), Arc::new(options));
@@ -102,7 +102,7 @@ impl Sources {
 }
 
 /// A routed source, with the dotted path and the byte offset of its table.
-pub(super) struct Routed {
+pub(super) struct LocatedRouted {
     pub plan: RoutedPlan,
     pub path: String,
     pub at: usize,
@@ -116,10 +116,10 @@ pub(super) fn templates() -> impl Iterator<Item = (&'static str, &'static str)> 
 /// Reads `[sources]`.
 pub(super) fn read(
     root: &Section<'_>,
-    clusters: &Clusters,
+    clusters: &DeclaredClusters,
     drain_timeout: Option<Duration>,
-) -> Sources {
-    let mut sources = Sources::default();
+) -> DeclaredSources {
+    let mut sources = DeclaredSources::default();
     let kinds: Vec<_> = KINDS.iter().map(|&(name, read, _)| (name, (name, read))).collect();
     let tables = match root.table("sources") {
         Some(section) => section.tables(),
@@ -148,7 +148,7 @@ pub(super) fn read(
                     let plan = RoutedPlan { kind, delivery: Arc::new(delivery), source };
                     super::transforms::lint::warn(&section, &plan);
                     let (path, at) = (section.path().to_owned(), section.at());
-                    sources.routed.push(Routed { plan, path, at });
+                    sources.routed.push(LocatedRouted { plan, path, at });
                 }
             }
             // With an unknown kind the other keys are not read: their errors would only be noise.
@@ -171,7 +171,7 @@ pub(crate) fn require_kind<'k>(section: &Section<'_>, kinds: impl Iterator<Item 
 }
 
 /// A mirror with transforms or routing has a kind and a reader of its own.
-fn variant(kind: Kind, section: &Section<'_>) -> Kind {
+fn variant(kind: KindReader, section: &Section<'_>) -> KindReader {
     let is_routed = kind.1.is_none() && iggy_routed::is_routed(section);
     if is_routed { (iggy_routed::KIND, Some(iggy_routed::read as ReadRouted)) } else { kind }
 }
@@ -183,7 +183,7 @@ pub(crate) fn background_key(section: &Section<'_>) -> Option<&'static str> {
     by_mode.or(section.has("background").then_some("background"))
 }
 
-pub(super) fn background_refused() -> Words {
+pub(super) fn background_refused() -> FindingText {
     words(
         "background sending is not available",
         "direct sending: a position moves only after Iggy has acked its messages",
@@ -213,7 +213,11 @@ fn is_source_key(key: &str) -> bool {
 type NamedCluster = (Arc<str>, Option<Arc<ClusterPlan>>);
 
 /// The cluster that `key` names.
-fn read_cluster_key(section: &Section<'_>, key: &str, clusters: &Clusters) -> Option<NamedCluster> {
+fn read_cluster_key(
+    section: &Section<'_>,
+    key: &str,
+    clusters: &DeclaredClusters,
+) -> Option<NamedCluster> {
     let known = clusters.keys();
     let expected = if known.is_empty() {
         "a table [clusters.<name>]; there is none".to_owned()

@@ -9,14 +9,16 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::filter::Filter;
-use super::{MAX_BATCH_BYTES, Routed, SourcePlan, SourceTable, delivery, policy, read_topic};
+pub(crate) use self::filter::TopicFilter;
+use super::{
+    LocatedRouted, MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery, policy, read_topic,
+};
 use crate::batch::TopicName;
 use crate::config::access::is_domain;
 use crate::config::clusters::canonical_address;
 use crate::config::coordination::read_tls;
 use crate::config::describe::Used;
-use crate::config::reader::{Document, Section, Text, short, words};
+use crate::config::reader::{Document, ExpandedText, Section, short, words};
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
 use crate::config::{ClientTls, DeliveryPlan, OnAdmissionFailure, OnMissingDestination};
@@ -27,16 +29,16 @@ const EXAMPLE: &str = "write subscriptions = [{ filter = \"sensors/+/temperature
 
 /// A version of MQTT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub(crate) enum MqttVersion {
     V311,
     V5,
 }
 
-impl Protocol {
+impl MqttVersion {
     pub fn name(self) -> &'static str {
         match self {
-            Protocol::V311 => "mqtt311",
-            Protocol::V5 => "mqtt5",
+            MqttVersion::V311 => "mqtt311",
+            MqttVersion::V5 => "mqtt5",
         }
     }
 }
@@ -48,7 +50,7 @@ pub(crate) struct MqttPlan {
     pub host: String,
     pub port: u16,
     pub tls: Option<ClientTls>,
-    pub protocol: Protocol,
+    pub protocol: MqttVersion,
     pub client_id: String,
     pub username: Option<String>,
     /// Only with a user name.
@@ -69,7 +71,7 @@ pub(crate) struct MqttPlan {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
-    pub filter: Filter,
+    pub filter: TopicFilter,
     pub qos: u8,
     /// `None`: the destination of the source.
     pub to: Option<TopicName>,
@@ -95,7 +97,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
 
 fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let broker = read_broker(section);
-    let protocol = policy(section, "protocol", &[Protocol::V5, Protocol::V311].map(named));
+    let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
     let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
     let (username, password) = (read_name(section, "username"), read_password(section));
     if section.has("password") {
@@ -104,7 +106,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let clean_start = section.boolean_or("clean_start", false);
     let session_expiry = read_seconds(section, "session_expiry_interval", 24 * 3600, u32::MAX);
     let include_metadata = section.boolean_or("include_metadata", false);
-    if include_metadata && protocol == Protocol::V311 {
+    if include_metadata && protocol == MqttVersion::V311 {
         let (seen, advice) = ("MQTT 3.1.1 has no properties", "remove one of the two keys");
         section.fail("include_metadata", words(seen, "protocol = \"mqtt5\"", advice));
     }
@@ -136,7 +138,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     })
 }
 
-fn named(protocol: Protocol) -> (&'static str, Protocol) {
+fn named(protocol: MqttVersion) -> (&'static str, MqttVersion) {
     (protocol.name(), protocol)
 }
 
@@ -197,7 +199,7 @@ fn read_password(section: &Section<'_>) -> Option<Secret> {
         return section.credential(KEY);
     }
     section.record(KEY, Used::Secret);
-    let Text { value, shown } = section.text(KEY)?;
+    let ExpandedText { value, shown } = section.text(KEY)?;
     let (value, _shown) = (Secret::from(value), Secret::from(shown));
     let text = value.expose();
     if !(1..=usize::from(u16::MAX)).contains(&text.len()) || text.contains(['\n', '\r', '\0']) {
@@ -252,7 +254,7 @@ fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
         let advice = "write + for one whole level, and # at the end for all further levels";
         entry.fail("filter", words(seen, "a topic filter", advice));
     };
-    let filter = Filter::parse(&text.value).map_err(fail).ok();
+    let filter = TopicFilter::parse(&text.value).map_err(fail).ok();
     Some(Subscription { filter: filter?, qos, to: to? })
 }
 
@@ -305,8 +307,8 @@ fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
 }
 
 /// Refuses two sources with one client id at one broker.
-pub(in crate::config) fn check_client_ids(doc: &Document<'_>, routed: &[Routed]) {
-    let mut sessions: Vec<((String, &str), &Routed)> = Vec::new();
+pub(in crate::config) fn check_client_ids(doc: &Document<'_>, routed: &[LocatedRouted]) {
+    let mut sessions: Vec<((String, &str), &LocatedRouted)> = Vec::new();
     for source in routed {
         let SourcePlan::Mqtt(plan) = &source.plan.source else { continue };
         let session = (canonical_address(&plan.address()), plan.client_id.as_str());

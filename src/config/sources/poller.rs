@@ -31,7 +31,7 @@ pub(crate) struct PollerPlan {
     pub url: String,
     /// `None` for the system's authorities.
     pub ca_file: Option<PathBuf>,
-    pub login: Option<Login>,
+    pub login: Option<PollerLogin>,
     /// The limit for one request, from the name lookup to the end of the reply.
     pub timeout: Duration,
     /// The pause after a page that is not full.
@@ -42,12 +42,12 @@ pub(crate) struct PollerPlan {
     /// Rows are read again until one is seen that is this much newer. `None`: they are read once.
     pub look_back: Option<Duration>,
     pub max_reply_bytes: u64,
-    pub upstream: Upstream,
+    pub upstream: PollerUpstream,
 }
 
 /// The `Authorization` header.
 #[derive(Debug)]
-pub(crate) struct Login {
+pub(crate) struct PollerLogin {
     pub scheme: &'static str,
     /// What follows the scheme.
     pub credentials: Secret,
@@ -57,21 +57,21 @@ pub(crate) struct Login {
 
 /// The settings that only one kind has.
 #[derive(Debug)]
-pub(crate) enum Upstream {
+pub(crate) enum PollerUpstream {
     Elasticsearch(SearchPlan),
     Influx(InfluxPlan),
 }
 
 /// What the reader of one kind has found.
-struct Kind {
+struct PollerKindKeys {
     interval: Duration,
     default_batch_size: u32,
-    login: Option<Login>,
+    login: Option<PollerLogin>,
     /// `None` if it has errors.
-    upstream: Option<Upstream>,
+    upstream: Option<PollerUpstream>,
 }
 
-fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan)> {
+fn read(table: &SourceTable<'_>, kind: PollerKindKeys) -> Option<(DeliveryPlan, SourcePlan)> {
     let section = table.section;
     let url = read_url(section);
     let ca_file = read_name(section, "ca_file").map(PathBuf::from);
@@ -82,7 +82,7 @@ fn read(table: &SourceTable<'_>, kind: Kind) -> Option<(DeliveryPlan, SourcePlan
     let timeout = section.interval_or("timeout", Duration::from_secs(10));
     let batch_size = section.count_or("batch_size", MAX_BATCH_SIZE, kind.default_batch_size);
     let (is_aggregate, bin) = match &kind.upstream {
-        Some(Upstream::Influx(plan)) => (plan.query.is_aggregate, plan.query.bin),
+        Some(PollerUpstream::Influx(plan)) => (plan.query.is_aggregate, plan.query.bin),
         _ => (false, Duration::ZERO),
     };
     let lag = section.duration_or("lag", Duration::from_secs(5)) + bin;

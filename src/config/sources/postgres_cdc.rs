@@ -8,7 +8,7 @@ use crate::config::capture_options;
 use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
-use crate::config::reader::{Section, Text, Words, short, words};
+use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{moves, prefixes, read_routing};
 use crate::config::{
@@ -166,7 +166,7 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
         return None;
     }
     let password = section.credential("password");
-    let Text { value, shown } = section.text("connection")?;
+    let ExpandedText { value, shown } = section.text("connection")?;
     let (text, _shown) = (Secret::from(value), Secret::from(shown));
     let mut plan = match PostgresPlan::parse(text.expose(), password.as_ref().map(Secret::expose)) {
         Ok(plan) => plan,
@@ -198,7 +198,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     let slot = match section.text("slot") {
         Some(text) => Some(text),
         None if section.has("slot") => None,
-        None => Some(Text { value: usual.clone(), shown: usual }),
+        None => Some(ExpandedText { value: usual.clone(), shown: usual }),
     };
     let slot = slot.and_then(|text| {
         let fits = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_');
@@ -213,7 +213,7 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     let publication = match section.text("publication") {
         Some(text) => Some(text),
         None if section.has("publication") => None,
-        None => slot.clone().map(|slot| Text { value: slot.clone(), shown: slot }),
+        None => slot.clone().map(|slot| ExpandedText { value: slot.clone(), shown: slot }),
     };
     let publication = publication.and_then(|text| {
         let name = &text.value;
@@ -259,7 +259,7 @@ pub(super) fn read_table_list(
     section: &Section<'_>,
     expected: &str,
     example: &str,
-    parse: fn(&Text) -> Result<TableName, Words>,
+    parse: fn(&ExpandedText) -> Result<TableName, FindingText>,
 ) -> Option<Vec<TableName>> {
     let texts = section.texts("tables", example)?;
     if texts.is_empty() {
@@ -297,7 +297,7 @@ pub(super) fn read_numeric_as_string(section: &Section<'_>) -> bool {
 }
 
 /// Parses a table name, `schema.*` or `*.name`.
-fn parse_entry(text: &Text) -> Result<TableName, Words> {
+fn parse_entry(text: &ExpandedText) -> Result<TableName, FindingText> {
     let entry = TableName::parse(&text.value).ok().filter(|_| text.value.starts_with("*."));
     if let Some(entry) = entry.filter(|entry| !entry.name.contains('*')) {
         return Ok(entry);
@@ -319,7 +319,7 @@ pub(in crate::config) fn is_bare(text: &str) -> bool {
 }
 
 /// Parses a table name.
-pub fn parse_table(text: &Text) -> Result<TableName, Words> {
+pub fn parse_table(text: &ExpandedText) -> Result<TableName, FindingText> {
     let advice = if text.value.contains('*') {
         "list the tables one by one; the only patterns are \"schema.*\" and \"*.table\", in \
          the tables of a source with kind = \"postgres_cdc\""

@@ -10,7 +10,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::custom_query::Token;
+use self::custom_query::QueryToken;
 use super::postgres_cdc::{
     column, is_bare, parse_table, read_connection, read_envelope, read_numeric_as_string,
     read_table_list,
@@ -48,7 +48,7 @@ pub(crate) struct PollPlan {
     pub batch_size: u32,
     /// Rows up to and including this tracking value are not read.
     pub initial_offset: Option<String>,
-    pub custom_query: Option<Vec<Token>>,
+    pub custom_query: Option<Vec<QueryToken>>,
     pub delete_after_read: bool,
     /// Only rows in which this column is not true are read. It is set unless they are deleted.
     pub processed_column: Option<String>,
@@ -165,13 +165,13 @@ fn read_custom_query(
     section: &Section<'_>,
     tables: &[TableName],
     is_destructive: bool,
-) -> Option<Vec<Token>> {
+) -> Option<Vec<QueryToken>> {
     let text = section.text("custom_query")?;
     let tokens =
         custom_query::parse(&text.value).map_err(|said| section.fail("custom_query", said)).ok()?;
     // A table would send the rows of another, and delete or mark its own rows with their keys.
     let seen = match tables {
-        _ if tokens.contains(&Token::Table) => return Some(tokens),
+        _ if tokens.contains(&QueryToken::Table) => return Some(tokens),
         [_, _, ..] => format!("a query without $table for {} tables", tables.len()),
         [table] if is_destructive && !custom_query::reads(&text.value, table) => {
             format!("a query that does not read {table}, whose rows would be deleted or marked")

@@ -14,15 +14,15 @@ use crate::config::reader::{Section, short, words};
 
 /// The deepest nesting of types, also through names. The encoder recurses once for each.
 const MAX_DEPTH: usize = 64;
-const FORMATS: [(&str, Option<Encoding>); 4] = [
+const FORMATS: [(&str, Option<PayloadEncoding>); 4] = [
     ("avro", None),
-    ("proto_json", Some(Encoding::ProtoJson)),
-    ("proto_text", Some(Encoding::ProtoText)),
-    ("proto_bytes", Some(Encoding::ProtoBytes)),
+    ("proto_json", Some(PayloadEncoding::ProtoJson)),
+    ("proto_text", Some(PayloadEncoding::ProtoText)),
+    ("proto_bytes", Some(PayloadEncoding::ProtoBytes)),
 ];
 
 #[derive(Clone, Debug)]
-pub(crate) enum Encoding {
+pub(crate) enum PayloadEncoding {
     Avro(Arc<AvroType>),
     ProtoJson,
     ProtoText,
@@ -62,14 +62,14 @@ pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
     table.require("schema", expected, "add schema = \"${file:/path}\"")?;
     let root = parse_avro_schema(table.text("schema")?.value.as_bytes());
     let root = root.map_err(|seen| table.fail("schema", words(seen, expected, "correct it")));
-    root.ok().map(|root| Transform::Encode(Encoding::Avro(root)))
+    root.ok().map(|root| Transform::Encode(PayloadEncoding::Avro(root)))
 }
 
 /// The type that a schema defines, or what is wrong with it.
 pub(crate) fn parse_avro_schema(json: &[u8]) -> Result<Arc<AvroType>, String> {
     let schema =
         serde_json::from_slice(json).map_err(|error| format!("malformed JSON: {error}"))?;
-    Ok(Names::default().parse(&schema, "")?.0)
+    Ok(AvroNames::default().parse(&schema, "")?.0)
 }
 
 /// A type and its depth.
@@ -77,9 +77,9 @@ type Parsed = (Arc<AvroType>, usize);
 
 /// The named types whose definitions have ended, by full name.
 #[derive(Default)]
-struct Names(BTreeMap<String, Parsed>);
+struct AvroNames(BTreeMap<String, Parsed>);
 
-impl Names {
+impl AvroNames {
     // The JSON parser limits the nesting, and with it this recursion.
     fn parse(&mut self, schema: &Value, namespace: &str) -> Result<Parsed, String> {
         let kind = match schema {

@@ -16,7 +16,7 @@ use ureq::http::{HeaderName, Uri};
 use super::Transform;
 use super::route::RouteTransform;
 use crate::batch::TopicName;
-use crate::config::reader::{Section, Text, short, words};
+use crate::config::reader::{ExpandedText, Section, short, words};
 use crate::config::sources::name_problem;
 use crate::config::{DeliveryPlan, Secrets, secret};
 use crate::secret::Secret;
@@ -55,7 +55,7 @@ impl MappingUrl {
         }
         let timeout = table.interval("mapping_timeout");
         let headers = read_headers(table);
-        let Text { value, shown } = table.text("mapping_url")?;
+        let ExpandedText { value, shown } = table.text("mapping_url")?;
         let timeout = table.or("mapping_timeout", timeout, DEFAULT_TIMEOUT);
         let url = Secret::from(value);
         if origin(url.expose()).is_none() {
@@ -110,7 +110,7 @@ fn read_header(table: &Section<'_>, key: &str) -> Option<HeaderValue> {
     if table.credentials().is_none() {
         return Some(HeaderValue::Unexpanded(raw.into()));
     }
-    let Text { value, shown } = table.text(key)?;
+    let ExpandedText { value, shown } = table.text(key)?;
     let (value, _shown) = (Secret::from(value), Secret::from(shown));
     let is_printable = value.expose().bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if !is_printable || !(1..=MAX_HEADER_BYTES).contains(&value.expose().len()) {

@@ -16,7 +16,7 @@ pub(super) mod route;
 #[cfg(test)]
 mod tests;
 
-use self::encode::Encoding;
+use self::encode::PayloadEncoding;
 use self::fields::FieldTransform;
 use self::route::{RouteTransform, Selector};
 use super::reader::Section;
@@ -30,7 +30,7 @@ pub(crate) enum Transform {
     /// Makes a message of each element of the array at this path, which may be empty.
     Split(Vec<String>),
     Fields(FieldTransform),
-    Encode(Encoding),
+    Encode(PayloadEncoding),
 }
 
 impl Transform {
@@ -60,10 +60,10 @@ impl Transform {
 }
 
 /// Reads one transform; `None` if it has errors.
-type Read = fn(&Section<'_>) -> Option<Transform>;
+type TransformReader = fn(&Section<'_>) -> Option<Transform>;
 
 /// Every transform with its reader.
-const TRANSFORMS: [(&str, Read); 8] = [
+const TRANSFORMS: [(&str, TransformReader); 8] = [
     ("route", route::read),
     ("split", read_split),
     ("add_fields", fields::read_add),

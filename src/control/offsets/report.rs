@@ -9,7 +9,7 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Consumer;
 use crate::status::offsets::OffsetCounts;
-use crate::status::readiness::{Readiness, kind, list};
+use crate::status::readiness::{CutoverReadiness, kind, list};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
@@ -134,8 +134,8 @@ impl Report {
     }
 
     /// What keeps consumers from continuing at the destination where they are upstream.
-    pub fn readiness(&self) -> Readiness {
-        let mut report = Readiness::default();
+    pub fn readiness(&self) -> CutoverReadiness {
+        let mut report = CutoverReadiness::default();
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
         let active = with(OffsetSyncOutcome::Active)

@@ -6,7 +6,7 @@ use super::pass::{OffsetSyncPass, PassMemory, SyncScope};
 use super::{Report, Rules};
 use crate::admin_client::ClusterAdmin;
 use crate::status::offsets::OffsetFigures;
-use crate::status::readiness::{Checked, Concern};
+use crate::status::readiness::{CutoverConcern, RepeatedCheck};
 use crate::status::{Condition, condition, reason};
 use crate::time::Now;
 
@@ -23,7 +23,7 @@ pub(crate) struct OffsetSyncRounds {
 struct RoundResults {
     figures: OffsetFigures,
     condition: Option<Condition>,
-    checked: Checked,
+    checked: RepeatedCheck,
 }
 
 impl OffsetSyncRounds {
@@ -32,7 +32,7 @@ impl OffsetSyncRounds {
     }
 
     /// The part of the readiness report that concerns consumers and partitions.
-    pub fn checked(&self) -> Checked {
+    pub fn checked(&self) -> RepeatedCheck {
         self.results.borrow().checked.clone()
     }
 
@@ -51,7 +51,7 @@ impl OffsetSyncRounds {
         &self,
         scope: &SyncScope<'_, impl ClusterAdmin>,
         now: impl Fn() -> Now,
-    ) -> Vec<Concern> {
+    ) -> Vec<CutoverConcern> {
         if self.figures().rounds.is_multiple_of(FULL_ROUND) {
             self.memory.plain.borrow_mut().clear();
         }
@@ -73,7 +73,7 @@ impl OffsetSyncRounds {
 
 impl RoundResults {
     /// Takes the report of a whole pass, and returns the new entries of the readiness report.
-    fn update(&mut self, report: &Report, now: Now) -> Vec<Concern> {
+    fn update(&mut self, report: &Report, now: Now) -> Vec<CutoverConcern> {
         self.figures.groups = report.counts();
         let completed_at = report.problems.is_empty().then_some(now.wall.0);
         self.figures.completed_at = completed_at.or(self.figures.completed_at);

@@ -10,7 +10,7 @@ use crate::batch::SourceKey;
 use crate::config::{MirrorOptions, TopicPlan};
 use crate::control::{Control, provision, readiness};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
-use crate::status::readiness::Checked;
+use crate::status::readiness::RepeatedCheck;
 
 /// How often a task without work looks whether it has some.
 const IDLE_CHECK: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ impl OffsetSync {
         })
     }
 
-    pub fn checked(&self) -> Checked {
+    pub fn checked(&self) -> RepeatedCheck {
         self.rounds.checked()
     }
 

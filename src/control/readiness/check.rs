@@ -12,7 +12,7 @@ use crate::iggy_wire::grants::Grants;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::users::{Ids, UserInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo};
-use crate::status::readiness::{Readiness, kind, list};
+use crate::status::readiness::{CutoverReadiness, kind, list};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Mode<'a> {
@@ -70,8 +70,8 @@ struct UserGrants<'a> {
 
 impl Check<'_> {
     /// The report, and whether both clusters have answered. The caller closes the connections.
-    pub async fn run(&self, up: &AdminClient, down: &AdminClient) -> (Readiness, bool) {
-        let mut report = Readiness::default();
+    pub async fn run(&self, up: &AdminClient, down: &AdminClient) -> (CutoverReadiness, bool) {
+        let mut report = CutoverReadiness::default();
         let mut done = self.streams(up, down, &mut report).await;
         if let Some(why) =
             done.as_ref().err().filter(|error| error.is_refusal()).map(CheckError::why)
@@ -101,7 +101,7 @@ impl Check<'_> {
 
     /// Only creates the empty streams. A failure is left to the next attempt.
     pub(super) async fn copy_streams(&self, up: &AdminClient, down: &AdminClient) {
-        let _ = self.streams(up, down, &mut Readiness::default()).await;
+        let _ = self.streams(up, down, &mut CutoverReadiness::default()).await;
     }
 
     /// The mirror creates a stream with its first topic, so only those without any are missing.
@@ -109,7 +109,7 @@ impl Check<'_> {
         &self,
         up: &AdminClient,
         down: &AdminClient,
-        report: &mut Readiness,
+        report: &mut CutoverReadiness,
     ) -> Result<(), CheckError> {
         let names = self.names;
         let reading = CheckError::needing("read_streams");
@@ -159,7 +159,7 @@ impl Check<'_> {
         &self,
         up: &AdminClient,
         down: &AdminClient,
-        report: &mut Readiness,
+        report: &mut CutoverReadiness,
     ) -> Result<(), CheckError> {
         let reading = CheckError::needing("read_users");
         let (upstream, here) = monoio::join!(users(up), users(down));
@@ -192,7 +192,7 @@ impl Check<'_> {
             &IdMap::new(&mirrors, &originals.map_err(&reading)?, &copies.map_err(reading)?);
         let reports =
             side_by_side(&grants, async |UserGrants { name, upstream: original, granted }| {
-                let mut report = Readiness::default();
+                let mut report = CutoverReadiness::default();
                 let Some(original) = original else { return Ok(report) };
                 let user = User { name, id_map, upstream: original };
                 // Deactivating a user upstream stops its clients, which are about to move here.
@@ -224,9 +224,9 @@ impl Check<'_> {
         user: &User<'_>,
         granted: &Grants,
         may_manage: bool,
-    ) -> Result<Readiness, CheckError> {
+    ) -> Result<CutoverReadiness, CheckError> {
         let (name, syncs) = (user.name, self.options.sync_permissions);
-        let mut report = Readiness::default();
+        let mut report = CutoverReadiness::default();
         let wanted = syncs.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {
             user.compare(granted, syncs, &mut report);

@@ -4,7 +4,7 @@ use iggy_binary_protocol::WireStreamPermissions;
 
 use super::id_map::{IdMap, MappedResource, MappedStream, ResourceIds};
 use crate::iggy_wire::grants::{GLOBAL_FLAGS, Grants, Right};
-use crate::status::readiness::{Readiness, kind, list};
+use crate::status::readiness::{CutoverReadiness, kind, list};
 
 /// The rights at each level with the names of their flags, the wider ones first.
 const STREAM_RIGHTS: [(Right, &str); 6] = [
@@ -71,7 +71,7 @@ pub(super) struct User<'a> {
 impl User<'_> {
     /// Reports how the grants `here` differ from upstream's. With `is_synced`, the grants on the
     /// copies that do not exist yet will follow.
-    pub fn compare(&self, here: &Grants, is_synced: bool, report: &mut Readiness) {
+    pub fn compare(&self, here: &Grants, is_synced: bool, report: &mut CutoverReadiness) {
         let (mut more, mut less) = <(Surplus, Surplus)>::default();
         let flags = self.upstream.global_flags().into_iter().zip(here.global_flags());
         for ((up, down), name) in flags.zip(GLOBAL_FLAGS).take(ADMINISTRATIVE) {

@@ -11,7 +11,7 @@ use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::config::MirrorOptions;
 use crate::control::Control;
 use crate::control::provision::task::{MirrorTask, REPLY_GRACE};
-use crate::status::readiness::{Checked, Concern, ReadinessStatus, kind};
+use crate::status::readiness::{ReadinessStatus, kind, CutoverConcern, RepeatedCheck};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
 /// every stream.
@@ -20,7 +20,7 @@ const PAUSE_FACTOR: u32 = 9;
 /// What the task shares with the rest of the control thread.
 #[derive(Default)]
 pub(in crate::control) struct ReadinessWatch {
-    checked: RefCell<Checked>,
+    checked: RefCell<RepeatedCheck>,
     /// The task has sessions to log out before the process ends.
     pub needs_logout: Cell<bool>,
 }
@@ -30,10 +30,10 @@ impl ReadinessWatch {
     pub fn status(
         &self,
         options: &MirrorOptions,
-        offsets: Option<Checked>,
+        offsets: Option<RepeatedCheck>,
     ) -> Option<ReadinessStatus> {
         let own = Some(self.checked.borrow()).filter(|_| is_standby(options))?;
-        let mut report = offsets.as_ref().map(Checked::report).unwrap_or_default();
+        let mut report = offsets.as_ref().map(RepeatedCheck::report).unwrap_or_default();
         report.extend(own.report());
         if offsets.is_none() {
             let detail = "consumer groups are not compared: set sync_consumer_offsets = true";
@@ -48,10 +48,10 @@ fn is_standby(options: &MirrorOptions) -> bool {
 }
 
 /// Logs new entries of the report, apart from those that are normal or have a finding of their own.
-pub(in crate::control) fn log(source: &str, new: Vec<Concern>) {
+pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
     let quiet =
         [kind::STANDALONE_CONSUMERS, kind::GROUPS_BEHIND, kind::OFFSETS, kind::CHECK_FAILED];
-    for Concern { kind, detail } in new.into_iter().filter(|it| !quiet.contains(&it.kind)) {
+    for CutoverConcern { kind, detail } in new.into_iter().filter(|it| !quiet.contains(&it.kind)) {
         tracing::warn!(source, kind, "before a cutover: {detail}");
     }
 }

@@ -9,7 +9,7 @@ use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::config::selection::{Include, NamePattern, Rename, Selection, TopicPattern};
 use crate::iggy_wire::grants::{Grants, Right};
-use crate::status::readiness::Readiness;
+use crate::status::readiness::CutoverReadiness;
 
 /// Streams and topics are numbered in the order of their `stream/topic`.
 fn catalog<'a>(topics: impl IntoIterator<Item = &'a str>) -> IdCatalog {
@@ -41,8 +41,8 @@ fn grants(all: &[(Right, u32, Option<u32>)]) -> Grants {
     grants.normalized()
 }
 
-fn compare(user: &User<'_>, here: &Grants) -> Readiness {
-    let mut report = Readiness::default();
+fn compare(user: &User<'_>, here: &Grants) -> CutoverReadiness {
+    let mut report = CutoverReadiness::default();
     user.compare(here, false, &mut report);
     report
 }
@@ -98,7 +98,7 @@ fn the_grants_on_a_topic_that_was_cut_over_no_longer_follow_upstream() {
     let user = User { name: "app", id_map, upstream: &grants(&[]) };
     let all = [(Right::Poll, 0, Some(0)), (Right::Poll, 1, None), (Right::Poll, 0, Some(1))];
     assert_eq!(user.translate(&grants(&all)), grants(&all[..2]));
-    assert_eq!(compare(&user, &grants(&all[..2])), Readiness::default());
+    assert_eq!(compare(&user, &grants(&all[..2])), CutoverReadiness::default());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn the_grants_on_another_mirrors_copies_and_on_local_streams_stay() {
     let user = User { name: "app", id_map, upstream: &grants(&[(Right::Poll, 0, None)]) };
     let all = [0, 1, 2].map(|id| (Right::Poll, id, None));
     assert_eq!(user.translate(&grants(&all[..2])), grants(&all));
-    assert_eq!(compare(&user, &grants(&[all[0], all[2]])), Readiness::default());
+    assert_eq!(compare(&user, &grants(&[all[0], all[2]])), CutoverReadiness::default());
 }
 
 #[test]

@@ -45,7 +45,7 @@ use crate::config::{DeliveryPlan, KeyEncoding};
 use crate::iggy_wire::Reply;
 use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
-use crate::status::outcomes::{Outcome, Outcomes};
+use crate::status::outcomes::{MessageOutcome, Outcomes};
 use crate::time::Millis;
 
 /// The accumulator and sender of one feed.
@@ -531,7 +531,8 @@ impl Producer {
                 acked.partition
             );
             let lost = expected.saturating_sub(confirmed).max(1);
-            self.outcomes.record((Outcome::Lost, "destination_lost_tail"), lost, || text.clone());
+            self.outcomes
+                .record((MessageOutcome::Lost, "destination_lost_tail"), lost, || text.clone());
             self.log.lost_tail(now, acked.dest, record, text);
         }
         self.lookups.refresh.schedule_check(self.queues.take_jump());

@@ -15,7 +15,7 @@ use crate::fanout::destinations::{DestId, Destination, Destinations};
 use crate::fanout::queues::Outside;
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::time::Millis;
 
 /// The result of adding a message.
@@ -157,7 +157,8 @@ pub(super) fn settle_outside(producer: &mut Producer, now: Millis) {
         let Outside { dest, message, .. } = &outside;
         router.reject(reason);
         let topic = &table.at(*dest).topic;
-        let outcome = if to.is_some() { Outcome::DeadLettered } else { Outcome::Dropped };
+        let outcome =
+            if to.is_some() { MessageOutcome::DeadLettered } else { MessageOutcome::Dropped };
         outcomes.record((outcome, reason.as_str()), 1, || {
             let is_it = |row: &&Unverified| message.messages().any(|it| it.id() == row.id);
             let row = rows.iter().find(is_it).map(|row| row.description.to_string());

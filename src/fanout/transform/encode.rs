@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::scan::ScanError;
-use crate::config::{AvroType, Encoding};
+use crate::config::{AvroType, PayloadEncoding};
 use crate::iggy_wire::frame::MAX_REQUEST;
 
 const STRING_VALUE: &str = "type.googleapis.com/google.protobuf.StringValue";
@@ -44,7 +44,7 @@ impl fmt::Display for Misfit {
 
 /// Writes the encoded payload into the empty `out`.
 pub(crate) fn encode(
-    encoding: &Encoding,
+    encoding: &PayloadEncoding,
     payload: &[u8],
     origin_us: u64,
     out: &mut Vec<u8>,
@@ -55,7 +55,7 @@ pub(crate) fn encode(
         parsed.map(RawValue::get).map_err(|error| ScanError::Malformed(offset(payload, &error)))
     };
     match encoding {
-        Encoding::Avro(root) => {
+        PayloadEncoding::Avro(root) => {
             avro(root, json()?, out).map_err(ScanError::Misfit)?;
             if out.len() > MAX_REQUEST {
                 return Err(ScanError::TooLong);
@@ -65,13 +65,13 @@ pub(crate) fn encode(
                 return Err(ScanError::Misfit(Misfit::default()));
             }
         }
-        Encoding::ProtoJson => any(STRING_VALUE, compact(json()?)?.as_bytes(), out),
-        Encoding::ProtoText => {
+        PayloadEncoding::ProtoJson => any(STRING_VALUE, compact(json()?)?.as_bytes(), out),
+        PayloadEncoding::ProtoText => {
             let (text, millis) = (serde_json::Value::from(text()?), origin_us / 1000);
             let value = format!(r#"{{"text":{text},"timestamp":{millis},"encoding":"utf-8"}}"#);
             any(STRING_VALUE, value.as_bytes(), out);
         }
-        Encoding::ProtoBytes => any(BYTES_VALUE, payload, out),
+        PayloadEncoding::ProtoBytes => any(BYTES_VALUE, payload, out),
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::config::{FilePlan, MAX_LINE_BYTES};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::status::advice::with_fix;
 use crate::status::files::FileStatus;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -120,7 +120,7 @@ impl Reporter {
         changes.warnings.into_iter().for_each(|text| cx.warn(text));
         for (bytes, text) in changes.losses {
             self.lost_bytes += bytes;
-            cx.record((Outcome::Lost, "unread_lines"), 1, &text);
+            cx.record((MessageOutcome::Lost, "unread_lines"), 1, &text);
             cx.request(Action::CountError(text.clone()));
             cx.warn(text);
         }

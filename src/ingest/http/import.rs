@@ -89,7 +89,7 @@ fn add(registry: &mut Registry, key: &Value, entry: &Value) -> Result<(), Invali
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::http::endpoints::Endpoints;
+    use crate::config::http::endpoints::EndpointEntries;
 
     const ID: &[u8] = b"00112233445566778899aabbccddeeff";
 
@@ -109,7 +109,7 @@ mod tests {
         ] {
             let checkpoint = import(&file(rest)).unwrap();
             let mut registry = Registry::decode(Some(&checkpoint)).unwrap();
-            assert_eq!(registry.merge(&Endpoints::default()).len(), served);
+            assert_eq!(registry.merge(&EndpointEntries::default()).len(), served);
             let Checkpoint::Opaque(saved) = checkpoint else { panic!("a slot") };
             assert_eq!((saved.version, saved.bytes), (version, frozen));
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::NO_POSITION;
-use crate::config::http::endpoints::{EndpointPlan, EndpointText, Endpoints};
+use crate::config::http::endpoints::{EndpointEntries, EndpointPlan, EndpointText};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
 
@@ -68,7 +68,7 @@ impl Registry {
     }
 
     /// Records the revocations in `configured`, and returns the endpoints to serve.
-    pub fn merge(&mut self, configured: &Endpoints) -> Vec<EndpointPlan> {
+    pub fn merge(&mut self, configured: &EndpointEntries) -> Vec<EndpointPlan> {
         for id in &configured.revoked {
             self.registered.remove(id.expose());
             self.revoked.insert(id.expose().to_owned());

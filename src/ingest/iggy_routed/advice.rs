@@ -5,7 +5,7 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 
 pub(super) fn refusal(name: &TopicName, error: ServerError) -> SourceError {
@@ -23,7 +23,7 @@ pub(super) fn describe_hole(from: u64, to: u64) -> String {
 
 /// Logs and counts a loss that does not stop the source.
 pub(super) fn report(cx: &mut SourceCtx<'_>, (reason, count): (&'static str, u64), text: String) {
-    cx.record((Outcome::Lost, reason), count, &text);
+    cx.record((MessageOutcome::Lost, reason), count, &text);
     cx.warn(text.clone());
     cx.request(Action::CountError(text));
 }

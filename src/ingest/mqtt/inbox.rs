@@ -18,7 +18,7 @@ use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::{BatchId, Polled, SourceError};
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
@@ -141,8 +141,10 @@ impl Inbox {
             }
         };
         match publish.defect.as_deref() {
-            None => cx.record((Outcome::Dropped, "empty_payload"), 1, &skipped),
-            Some(Defect::Malformed(_)) => cx.record((Outcome::Dropped, "malformed"), 1, &skipped),
+            None => cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &skipped),
+            Some(Defect::Malformed(_)) => {
+                cx.record((MessageOutcome::Dropped, "malformed"), 1, &skipped)
+            }
             // Admission has counted it.
             Some(Defect::TooLarge(_)) => {}
         }

@@ -36,7 +36,7 @@ use super::source::{
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::{MqttPlan, SourceMode};
 use crate::statefile::routed::Checkpoint;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -162,7 +162,7 @@ impl Mqtt {
             cx.warn(format!("the broker lowers session_expiry_interval to {kept} s"));
         }
         if let Some(gap) = self.session.handle_accepted(cx.now.wall, accepted, &mut self.outgoing) {
-            cx.record((Outcome::Lost, reason::SESSION_LOST.code), 1, &gap);
+            cx.record((MessageOutcome::Lost, reason::SESSION_LOST.code), 1, &gap);
             cx.warn(gap.clone());
             cx.request(Action::CountError(gap));
         }

@@ -9,7 +9,7 @@ use super::io::{Answer, Query};
 use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -53,7 +53,7 @@ impl Audit {
             Ok(Some(0)) => return,
             Ok(Some(rows)) => {
                 self.missed = Some((cx.now.mono, self.missed.map_or(0, |it| it.1) + rows));
-                cx.record((Outcome::Lost, reason::ROWS_MISSED.code), rows, &describe(rows));
+                cx.record((MessageOutcome::Lost, reason::ROWS_MISSED.code), rows, &describe(rows));
                 cx.request(Action::CountError(describe(rows)));
                 self.report(cx);
                 format!("{}: {}", reason::ROWS_MISSED.code, describe(rows))

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::dialect::{Place, shown};
 use super::elasticsearch::{MILLI, journal_id, whole_milli};
-use crate::config::{PollerPlan, Upstream};
+use crate::config::{PollerPlan, PollerUpstream};
 use crate::ingest::cursor::{Entry, SavedCursor};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
@@ -57,8 +57,10 @@ impl Saved {
         let is_first = matches!(saved, Checkpoint::Opaque(it) if it.version == 1);
         let saved = match &plan.upstream {
             _ if !is_first => format_of(plan).decode(saved)?,
-            Upstream::Elasticsearch(_) => SEARCH_V1.decode::<SearchV1>(saved)?.convert(&scope),
-            Upstream::Influx(_) => INFLUX_V1.decode::<InfluxV1>(saved)?.convert(&scope),
+            PollerUpstream::Elasticsearch(_) => {
+                SEARCH_V1.decode::<SearchV1>(saved)?.convert(&scope)
+            }
+            PollerUpstream::Influx(_) => INFLUX_V1.decode::<InfluxV1>(saved)?.convert(&scope),
         };
         if saved.newest.is_some() && scope.iter().any(|it| !saved.scope.contains(it)) {
             let (seen, expected) = (saved.scope.join(", "), scope.join(", "));
@@ -74,19 +76,19 @@ impl Saved {
 
 fn format_of(plan: &PollerPlan) -> CheckpointFormat {
     match plan.upstream {
-        Upstream::Elasticsearch(_) => CheckpointFormat { version: 2, ..SEARCH_V1 },
-        Upstream::Influx(_) => CheckpointFormat { version: 2, ..INFLUX_V1 },
+        PollerUpstream::Elasticsearch(_) => CheckpointFormat { version: 2, ..SEARCH_V1 },
+        PollerUpstream::Influx(_) => CheckpointFormat { version: 2, ..INFLUX_V1 },
     }
 }
 
 fn scope_of(plan: &PollerPlan) -> Vec<String> {
     match &plan.upstream {
-        Upstream::Elasticsearch(plan) => {
+        PollerUpstream::Elasticsearch(plan) => {
             let indices = plan.index.split(',').filter(|name| !name.starts_with('-'));
             let field = setting("timestamp_field", &plan.timestamp_field);
             [field].into_iter().chain(indices.map(|name| setting("index", name))).collect()
         }
-        Upstream::Influx(plan) => {
+        PollerUpstream::Influx(plan) => {
             let keys = [("cursor_field", &*plan.cursor_field), (plan.scope_key(), &*plan.scope)];
             let tables = plan.query.tables().filter(|name| *name != plan.cursor_field);
             let all = keys.into_iter().chain(tables.map(|name| ("data", name)));

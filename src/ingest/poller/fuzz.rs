@@ -4,7 +4,7 @@ use serde::de::IgnoredAny;
 
 use super::io::Answer;
 use super::pager_of;
-use crate::config::{PollerPlan, Upstream};
+use crate::config::{PollerPlan, PollerUpstream};
 use crate::time::Timestamp;
 
 const UNTIL: Timestamp = Timestamp(60_000_000_000);
@@ -12,7 +12,7 @@ const UNTIL: Timestamp = Timestamp(60_000_000_000);
 /// Answers two successive requests with `body`. Returns whether it holds a row or a count.
 pub(crate) fn reply(plan: &PollerPlan, body: &[u8]) -> bool {
     let is_json = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_ok();
-    let is_search = matches!(plan.upstream, Upstream::Elasticsearch(_));
+    let is_search = matches!(plan.upstream, PollerUpstream::Elasticsearch(_));
     let (mut pager, mut after) = (pager_of(plan, None), None);
     let mut is_accepted = pager.dialect.count(body).is_some();
     for _ in 0..2 {

@@ -6,13 +6,13 @@ use serde_json::Value;
 use super::checkpoint::{INFLUX_V1, InfluxV1, SEARCH_V1, SearchV1};
 use super::dialect::shown;
 use super::influxdb::MAX_TIES;
-use crate::config::{InfluxVersion, PollerPlan, Upstream};
+use crate::config::{InfluxVersion, PollerPlan, PollerUpstream};
 use crate::ingest::import::{Field, decode};
 use crate::statefile::routed::Checkpoint;
 use crate::time::Timestamp;
 
 pub(crate) fn import(plan: &PollerPlan, bytes: &[u8]) -> Result<Checkpoint, String> {
-    let Upstream::Influx(influx) = &plan.upstream else {
+    let PollerUpstream::Influx(influx) = &plan.upstream else {
         // The connector may have read only some of the documents at its watermark.
         let cursor = SearchV1 { time: watermark(bytes)?, after: None };
         return Ok(SEARCH_V1.encode(&cursor, shown(cursor.time)));

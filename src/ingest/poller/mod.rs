@@ -32,7 +32,7 @@ use self::io::{Answer, Query};
 use self::pager::Pager;
 use self::source::Poller;
 use super::source::{CheckpointError, Source, SourceError};
-use crate::config::{PollerPlan, Upstream};
+use crate::config::{PollerPlan, PollerUpstream};
 use crate::statefile::routed::Checkpoint;
 use crate::time::Timestamp;
 
@@ -50,8 +50,8 @@ pub(super) fn open(
 
 fn pager_of(plan: &PollerPlan, imported: Option<(Timestamp, u32)>) -> Pager {
     let dialect: Box<dyn Dialect> = match &plan.upstream {
-        Upstream::Elasticsearch(it) => Box::new(Search::new(it)),
-        Upstream::Influx(it) => Box::new(Influx::new(it, imported)),
+        PollerUpstream::Elasticsearch(it) => Box::new(Search::new(it)),
+        PollerUpstream::Influx(it) => Box::new(Influx::new(it, imported)),
     };
     Pager::new(dialect, plan.max_reply_bytes)
 }

@@ -30,7 +30,7 @@ use crate::ingest::source::{
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::statefile::routed::Checkpoint;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::time::{Millis, Timestamp};
 
 /// Rows of one poll. Dropped messages do not fill the batch, so bytes alone are no bound.
@@ -267,7 +267,7 @@ impl Source for Poller {
                 let message = Found { id, read_at: cx.now.wall.0, time, payload };
                 if payload.is_empty() {
                     let text = format!("{} has an empty payload: skipped", message.describe());
-                    cx.record((Outcome::Dropped, "empty_payload"), 1, &text);
+                    cx.record((MessageOutcome::Dropped, "empty_payload"), 1, &text);
                     cx.request(Action::CountError(text));
                 } else {
                     let Ok(()) = cx.batch.append(route, message);

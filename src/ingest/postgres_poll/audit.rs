@@ -13,7 +13,7 @@ use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
 
@@ -97,7 +97,11 @@ impl Audit {
         if missed > 0 {
             (self.missed, self.missed_at) = (self.missed + missed, Some(cx.now.mono));
             cx.warn(format!("rows_missed: {}", describe(table, missed)));
-            cx.record((Outcome::Lost, reason::ROWS_MISSED.code), missed, &describe(table, missed));
+            cx.record(
+                (MessageOutcome::Lost, reason::ROWS_MISSED.code),
+                missed,
+                &describe(table, missed),
+            );
             cx.request(Action::CountError(describe(table, missed)));
         }
         false

@@ -24,7 +24,7 @@ use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::data_row::{self, Field, Values};
 use crate::pg_wire::pgoutput::{Column, TupleBuilder};
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
@@ -191,7 +191,11 @@ impl RowEncoder {
         let detail = match declined {
             Ok(why) => {
                 let cause = || format!("{row} has no message, since {why}");
-                batch.producer().outcomes.record((Outcome::Dropped, "without_payload"), 1, cause);
+                batch.producer().outcomes.record(
+                    (MessageOutcome::Dropped, "without_payload"),
+                    1,
+                    cause,
+                );
                 if !std::mem::replace(&mut self.has_warned, true) {
                     batch.producer().tell(format!(
                         "without_payload: {row} has no message, since {why}; such rows are skipped"

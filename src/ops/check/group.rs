@@ -24,14 +24,14 @@ pub(super) fn findings(config: &Config, offline: bool) -> Vec<Finding> {
     if offline {
         return Vec::new();
     }
-    match survey(plan) {
+    match inventory(plan) {
         Ok(view) => disagreements(config, &view),
         Err(finding) => vec![finding],
     }
 }
 
 /// Reads the keys of the group, and finds out whether they may be written.
-fn survey(plan: &Arc<CoordinationPlan>) -> Result<View, Finding> {
+fn inventory(plan: &Arc<CoordinationPlan>) -> Result<View, Finding> {
     let prefix = plan.prefix();
     let refused = |seen: String, right: &str| Finding {
         class: Class::Peer,

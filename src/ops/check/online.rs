@@ -23,7 +23,7 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use self::inventory::{SavedPositions, Survey};
+use self::inventory::{Inventory, SavedPositions};
 use self::selection::Selected;
 use crate::config::{
     Config, DeliveryPlan, MirrorPlan, MqttPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
@@ -35,7 +35,7 @@ use crate::ingest::postgres_cdc::membership::Membership;
 use crate::ingest::postgres_cdc::partitions::Partitions;
 use crate::ingest::postgres_cdc::schemas::Roster;
 use crate::ingest::source::SourceError;
-use crate::ops::clusters::Clusters;
+use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
@@ -44,7 +44,7 @@ use crate::statefile::inspect::{FoundFile, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{CaptureState, FeedState, StateFiles};
 use crate::workers::mqtt;
-use crate::workers::poller::Client;
+use crate::workers::poller::PollerClient;
 
 /// Up to this many topics get the same note individually.
 const LISTED_TOPICS: usize = 3;
@@ -53,30 +53,11 @@ const LISTED_TOPICS: usize = 3;
 pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Finding> {
     let mirrors: Vec<Option<Vec<FeedState>>> =
         plan.mirrors.iter().map(|source| saved_of(&source.key, source, files)).collect();
-    // A running daemon moves the position during the check, so the saved one would not match.
-    let captures = plan.routed.iter().filter(|source| source.capture().is_some());
-    let captures = captures.map(|plan| {
-        let (mut saved, guarded) = saved_slot(plan, files).unzip();
-        saved.iter_mut().for_each(|it| drop(Roster::take(&mut it.tables)));
-        saved.iter_mut().for_each(|it| drop(Partitions::take(&mut it.tables)));
-        let publication = plan.capture().map(|it| &it.publication);
-        let members = saved.as_mut().map(|it| (Membership::take(&mut it.tables), &it.publication));
-        let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);
-        ((saved.filter(|_| !running), members.unwrap_or_default()), guarded.unwrap_or_default())
-    });
-    let (captures, guarded) = captures.unzip();
-    let imports = import::pending(plan, files).into_iter();
-    let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
-    let saved = SavedPositions {
-        mirrors: mirrors.clone(),
-        captures,
-        guarded,
-        imported_slots: imports.map(|(source, _)| source.clone()).collect(),
-    };
-    let surveyed = Runtimes::new(IoDriver::Epoll)
+    let saved = saved_positions(plan, files, mirrors.clone(), running);
+    let taken = Runtimes::new(IoDriver::Epoll)
         .build()
         .and_then(|(mut runtime, _)| runtime.block_on(ask(plan, saved)));
-    let (selected, survey) = match surveyed {
+    let (selected, inventory) = match taken {
         Ok(answers) => answers,
         Err(error) => {
             return vec![Finding {
@@ -88,13 +69,13 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             }];
         }
     };
-    let mut findings = validate::clusters(&survey);
-    let reached = survey.clusters().filter(|(_, answers)| answers.is_reached());
+    let mut findings = validate::clusters(&inventory);
+    let reached = inventory.clusters().filter(|(_, answers)| answers.is_reached());
     findings.extend(reached.flat_map(|(key, of)| gateway::findings(plan, key, of.round_trip)));
     for ((listed, selected), mut saved) in plan.mirrors.iter().zip(&selected).zip(mirrors) {
         // An unreachable cluster is reported once.
         let is_reached =
-            [&listed.from, &listed.to].iter().all(|it| survey.reached(&it.key).is_some());
+            [&listed.from, &listed.to].iter().all(|it| inventory.reached(&it.key).is_some());
         if has_patterns(plan, listed) && (is_reached || selected.failure.is_none()) {
             findings.extend(selected.findings(listed));
         }
@@ -111,7 +92,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             files.control(&listed.key).without_superseded(saved.as_deref().unwrap_or(&[]));
         validate::source(
             &selected.plan,
-            &survey,
+            &inventory,
             saved.as_deref(),
             &control,
             running,
@@ -119,25 +100,56 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         );
     }
     for source in &plan.routed {
-        findings.extend(upstream_findings(source, &survey));
-        findings.extend(routed::findings(source, &survey, running));
+        findings.extend(upstream_findings(source, &inventory));
+        findings.extend(routed::findings(source, &inventory, running));
     }
-    findings.extend(bbr::findings(plan, &survey));
-    findings.extend(rights::findings(plan, &selected, &survey));
-    findings.extend(alias::findings(&expanded(plan, &selected), &survey));
+    findings.extend(bbr::findings(plan, &inventory));
+    findings.extend(rights::findings(plan, &selected, &inventory));
+    findings.extend(alias::findings(&expanded(plan, &selected), &inventory));
     shorten(join_notes(findings))
+}
+
+/// The positions from which a start would continue. `mirrors` has the entries of each mirror.
+fn saved_positions(
+    plan: &Config,
+    files: &StateFiles,
+    mirrors: Vec<Option<Vec<FeedState>>>,
+    running: bool,
+) -> SavedPositions {
+    // A running daemon moves the position during the check, so the saved one would not match.
+    let captures = plan.routed.iter().filter(|source| source.capture().is_some());
+    let captures = captures.map(|plan| {
+        let (mut saved, guarded) = saved_slot(plan, files).unzip();
+        saved.iter_mut().for_each(|it| drop(Roster::take(&mut it.tables)));
+        saved.iter_mut().for_each(|it| drop(Partitions::take(&mut it.tables)));
+        let publication = plan.capture().map(|it| &it.publication);
+        let members = saved.as_mut().map(|it| (Membership::take(&mut it.tables), &it.publication));
+        let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);
+        ((saved.filter(|_| !running), members.unwrap_or_default()), guarded.unwrap_or_default())
+    });
+    let (captures, guarded) = captures.unzip();
+    let imports = import::pending(plan, files).into_iter();
+    let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
+    SavedPositions {
+        mirrors,
+        captures,
+        guarded,
+        imported_slots: imports.map(|(source, _)| source.clone()).collect(),
+    }
 }
 
 fn upstream_findings(
     RoutedPlan { delivery, source, .. }: &RoutedPlan,
-    survey: &Survey,
+    inventory: &Inventory,
 ) -> Vec<Finding> {
     match source {
         SourcePlan::Poller(plan) => Vec::from_iter(poller_finding(delivery, plan)),
         SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt_finding(delivery, plan)),
         SourcePlan::File(plan) => files::findings(delivery, plan),
-        SourcePlan::RoutedMirror(plan) => routed::upstream_cluster_findings(delivery, plan, survey),
-        // The survey asks the databases, and the other kinds have no upstream to ask.
+        SourcePlan::RoutedMirror(plan) => {
+            routed::upstream_cluster_findings(delivery, plan, inventory)
+        }
+        // The inventory asks the databases, and the other kinds have no upstream to ask.
         SourcePlan::PostgresCdc(..) | SourcePlan::PostgresPoll(_) => Vec::new(),
         SourcePlan::Http(_) | SourcePlan::Plugin(_) | SourcePlan::Random(_) => Vec::new(),
     }
@@ -147,13 +159,13 @@ fn has_patterns(config: &Config, mirror: &MirrorPlan) -> bool {
     !config.mirror_options(&mirror.key).selection.patterns.is_empty()
 }
 
-/// Expands the patterns of each mirror, and then surveys all topics.
-async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected>, Survey)> {
+/// Expands the patterns of each mirror, and then takes the inventory of all topics.
+async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected>, Inventory)> {
     let mut selected = Vec::new();
     for mirror in &config.mirrors {
         selected.push(if has_patterns(config, mirror) {
             let resolver = Resolver::new(ResolverThread::for_clusters(&config.access)?)?;
-            let clusters = Clusters::new(mirror, &resolver);
+            let clusters = MirrorClusters::new(mirror, &resolver);
             let selected = Selected::ask(config, mirror, &clusters).await;
             clusters.close().await;
             selected
@@ -161,8 +173,8 @@ async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected
             Selected::listed(mirror)
         });
     }
-    let survey = Survey::take(&expanded(config, &selected), saved).await?;
-    Ok((selected, survey))
+    let inventory = Inventory::take(&expanded(config, &selected), saved).await?;
+    Ok((selected, inventory))
 }
 
 /// The configuration with these mirrors in place of its own.
@@ -230,7 +242,7 @@ fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan) -> Option<Finding> {
 
 /// Asks the server of an Elasticsearch or InfluxDB source for its first row.
 fn poller_finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Finding> {
-    let mut client = Client::new(plan.clone());
+    let mut client = PollerClient::new(plan.clone());
     let (class, seen, advice) = match probe(plan, |query| client.fetch(query)) {
         Ok(true) => return None,
         Ok(false) => {

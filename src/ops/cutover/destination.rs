@@ -11,9 +11,9 @@ use crate::control::provision::mark::is_mark;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
-use crate::ops::verify::Saved;
-use crate::ops::verify::difference::{Difference, Field};
-use crate::ops::verify::outcome::{Outcome, Verdict, Verified};
+use crate::ops::verify::SavedEntries;
+use crate::ops::verify::difference::{DifferingField, MessageDifference};
+use crate::ops::verify::outcome::{Verified, VerifyOutcome, VerifyVerdict};
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 
@@ -61,14 +61,14 @@ async fn marks(down: &AdminClient, name: &TopicName) -> Result<Vec<String>, Admi
 pub(super) async fn compare_last(
     down: &AdminClient,
     source: &MirrorPlan,
-    saved: &Saved,
+    saved: &SavedEntries,
 ) -> Verified {
     let topics = source.topics.iter().filter_map(|topic| saved.get(topic));
     let entries: Vec<&FeedState> = topics.flat_map(|entries| entries.values()).collect();
     let verdicts = each_side_by_side(&entries, async |entry| last_copy(down, entry).await).await;
     let outcomes = entries.iter().zip(verdicts).map(|(entry, verdict)| {
-        let verdict = verdict.unwrap_or_else(|error| Verdict::Failed(error.to_string()));
-        Outcome::of_entry(entry, verdict)
+        let verdict = verdict.unwrap_or_else(|error| VerifyVerdict::Failed(error.to_string()));
+        VerifyOutcome::of_entry(entry, verdict)
     });
     Verified {
         source: source.key.clone(),
@@ -78,32 +78,37 @@ pub(super) async fn compare_last(
     }
 }
 
-async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<Verdict, AdminError> {
+async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<VerifyVerdict, AdminError> {
     let FeedState { downstream: name, partition, .. } = entry;
     let info = down.topic(name).await?;
     let Some(info) = info.filter(|info| info.created_at == entry.downstream_created_at) else {
         let why = "the destination topic was deleted or recreated".to_owned();
-        return Ok(Verdict::Different(Difference::of_topic(why)));
+        return Ok(VerifyVerdict::Different(MessageDifference::of_topic(why)));
     };
     let log = down.partition(name, *partition, &info).await?;
     if let Some(surplus) = surplus(&log, entry).await? {
-        return Ok(Verdict::Different(surplus));
+        return Ok(VerifyVerdict::Different(surplus));
     }
     let place = entry.last.and_then(|last| Some((last, entry.map().downstream(last.offset)?)));
-    let Some((last, at)) = place else { return Ok(Verdict::NothingToCompare) };
+    let Some((last, at)) = place else { return Ok(VerifyVerdict::NothingToCompare) };
     let polled = log.poll(PollFrom::Offset(at), 1).await?;
     let records = log.records(&polled)?;
     let differ = |field, why: &str| {
-        Verdict::Different(Difference::at(last.offset, at, field, format!("the destination {why}")))
+        VerifyVerdict::Different(MessageDifference::at(
+            last.offset,
+            at,
+            field,
+            format!("the destination {why}"),
+        ))
     };
     let is_passed =
         end_of_empty_reply(&polled).max(1) > at && info.may_have_trimmed(*partition, wall());
     let copy = records.iter().flat_map(Record::messages).find(|copy| copy.offset == at);
     Ok(match copy {
-        Some(copy) if fingerprint(&copy) == last.fingerprint => Verdict::LastCopyIntact,
-        Some(_) => differ(Field::Foreign, "has another message than the last copy"),
-        None if is_passed => Verdict::NothingToCompare,
-        None => differ(Field::MissingCopy, "lacks the last copy"),
+        Some(copy) if fingerprint(&copy) == last.fingerprint => VerifyVerdict::LastCopyIntact,
+        Some(_) => differ(DifferingField::Foreign, "has another message than the last copy"),
+        None if is_passed => VerifyVerdict::NothingToCompare,
+        None => differ(DifferingField::MissingCopy, "lacks the last copy"),
     })
 }
 
@@ -111,7 +116,7 @@ async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<Verdict, Adm
 async fn surplus(
     log: &PartitionClient<'_>,
     entry: &FeedState,
-) -> Result<Option<Difference>, AdminError> {
+) -> Result<Option<MessageDifference>, AdminError> {
     let Some(next) = entry.map().downstream(entry.position) else { return Ok(None) };
     let polled = log.poll(PollFrom::Offset(next), 1).await?;
     let records = log.records(&polled)?;
@@ -122,5 +127,5 @@ async fn surplus(
         "the messages up to offset {last} follow the saved copy: they are another writer's, or \
          copies whose position was not saved"
     );
-    Ok(Some(Difference { detail, ..Difference::foreign(first, "") }))
+    Ok(Some(MessageDifference { detail, ..MessageDifference::foreign(first, "") }))
 }

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::Failure;
+use super::CommandFailure;
 use super::mirror::Mirror;
 use crate::batch::Direction;
 use crate::control::cut_over::Pauses;
 use crate::control::group::{home, marker, reports};
 use crate::coordination::{Header, Hold, members_of};
 use crate::ops::exit::Exit;
-use crate::ops::state::shared_source::SharedSource;
+use crate::ops::state::shared_source::EtcdSource;
 use crate::ops::statedir;
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::FileFaults;
@@ -23,7 +23,7 @@ use crate::status::group::GroupStatus;
 use crate::status::member_report::combine;
 
 pub(super) struct GroupMirror<'a> {
-    source: SharedSource<'a>,
+    source: EtcdSource<'a>,
     dir: &'a Path,
     /// The status from before the lock, at which the members drop their feeds.
     last_status: Option<Value>,
@@ -31,10 +31,10 @@ pub(super) struct GroupMirror<'a> {
 
 impl<'a> GroupMirror<'a> {
     pub fn open(
-        source: SharedSource<'a>,
+        source: EtcdSource<'a>,
         dir: &'a Path,
         is_dry_run: bool,
-    ) -> Result<GroupMirror<'a>, Failure> {
+    ) -> Result<GroupMirror<'a>, CommandFailure> {
         source.require_complete()?;
         // Only the member that has the cutover marker can undo the cutover.
         if !is_dry_run {
@@ -47,7 +47,7 @@ impl<'a> GroupMirror<'a> {
         Ok(GroupMirror { source, dir, last_status: None })
     }
 
-    fn failed(&self, error: &std::io::Error) -> Failure {
+    fn failed(&self, error: &std::io::Error) -> CommandFailure {
         let seen = format!("a marker in {}: {error}", self.dir.display());
         (Exit::State, format!("{seen}; the source stays stopped, so run the same command again"))
     }
@@ -72,7 +72,7 @@ impl<'a> GroupMirror<'a> {
         Some(status)
     }
 
-    fn hold(&mut self) -> Result<Hold, Failure> {
+    fn hold(&mut self) -> Result<Hold, CommandFailure> {
         self.source.refresh()?;
         Ok(self.source.header().map(|header| header.hold.clone()).unwrap_or_default())
     }
@@ -83,17 +83,17 @@ impl Mirror for GroupMirror<'_> {
         self.source.view.oldest_offer(&self.source.key).is_some()
     }
 
-    fn status(&self) -> Result<Option<Value>, Failure> {
+    fn status(&self) -> Result<Option<Value>, CommandFailure> {
         Ok(self.last_status.clone().or_else(|| self.reported()))
     }
 
-    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+    fn held_topics(&mut self) -> Result<HeldTopics, CommandFailure> {
         self.source.refresh()?;
         Ok(self.source.header().map(|header| header.topics.clone()).unwrap_or_default())
     }
 
     /// The members read the list when they start the source again, at the end of the lock.
-    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), CommandFailure> {
         if self.held_topics()? != *held {
             self.pause()?;
             self.source.set_header(|header| Some(Header { topics: held.clone(), ..header }))?;
@@ -102,18 +102,18 @@ impl Mirror for GroupMirror<'_> {
         Ok(())
     }
 
-    fn is_paused(&mut self) -> Result<bool, Failure> {
+    fn is_paused(&mut self) -> Result<bool, CommandFailure> {
         Ok(self.hold()? != Hold::None)
     }
 
     /// Without its marker, the source is merely paused.
-    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+    fn is_cut_over(&mut self) -> Result<bool, CommandFailure> {
         let Hold::CutOver(at) = self.hold()? else { return Ok(false) };
         let is_marked = Pauses::new(self.dir, &FileFaults::default()).is_cut_over(&self.source.key);
         Ok(at != home(self.dir) || is_marked.map_err(|error| self.failed(&error))?)
     }
 
-    fn pause(&mut self) -> Result<(), Failure> {
+    fn pause(&mut self) -> Result<(), CommandFailure> {
         self.source.refresh()?;
         let dated = self.reported().filter(|status| !status["totals"]["lag_as_of"].is_null());
         self.last_status = dated.or(self.status()?);
@@ -121,13 +121,13 @@ impl Mirror for GroupMirror<'_> {
         self.source.require_complete()
     }
 
-    fn resume(&mut self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), CommandFailure> {
         self.source.unlock();
         Ok(())
     }
 
     /// The header comes first, because a marker alone would stop one member only.
-    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure> {
         let hold = Hold::CutOver(home(self.dir));
         self.source.set_header(|header| {
             Some(Header { hold: hold.clone(), failback: failback.cloned(), ..header })

@@ -6,14 +6,14 @@ use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::PollFrom;
-use crate::ops::clusters::Clusters;
+use crate::ops::clusters::MirrorClusters;
 use crate::ops::topics;
-use crate::ops::verify::{self, Saved};
+use crate::ops::verify::{self, SavedEntries};
 use crate::statefile::FeedState;
 
 /// One upstream partition.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct CopyProgress {
     pub created_at: u64,
     pub end: u64,
     /// `None` if no position in this topic is saved.
@@ -23,22 +23,22 @@ pub(super) struct Progress {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct UpstreamInventory {
     /// The listed topics and the matching ones.
     pub topics: Vec<TopicPlan>,
     /// One line for each matching topic that is not copied.
     pub refused: Vec<String>,
-    pub partitions: BTreeMap<(TopicName, u32), Progress>,
+    pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
 }
 
-impl Survey {
+impl UpstreamInventory {
     /// Asks upstream itself, because the daemon's lag lacks the topics that it has not found yet.
     pub async fn read(
         config: &Config,
         source: &MirrorPlan,
-        clusters: &Clusters,
-        saved: &Saved,
-    ) -> Result<Survey, AdminError> {
+        clusters: &MirrorClusters,
+        saved: &SavedEntries,
+    ) -> Result<UpstreamInventory, AdminError> {
         let found = topics::discover(config, source, clusters).await?;
         let (topics, up) = (found.plan.topics, &clusters.up);
         let infos =
@@ -54,11 +54,11 @@ impl Survey {
         });
         let partitions = partitions.await?.into_iter().collect();
         let refused = found.refused.iter().map(verify::refusal_text).collect();
-        Ok(Survey { topics, refused, partitions })
+        Ok(UpstreamInventory { topics, refused, partitions })
     }
 
     /// One line for each partition that is new or longer.
-    pub fn growth_since(&self, before: &Survey) -> Vec<String> {
+    pub fn growth_since(&self, before: &UpstreamInventory) -> Vec<String> {
         let grown = self.partitions.iter().filter_map(|(key @ (topic, partition), now)| {
             let change = match before.partitions.get(key) {
                 Some(then) if then.created_at == now.created_at && then.end >= now.end => {
@@ -74,11 +74,11 @@ impl Survey {
         grown.collect()
     }
 
-    /// The partitions whose copy lacks messages that upstream had at the `first` survey.
+    /// The partitions whose copy lacks messages that upstream had at the `first` inventory.
     pub fn behind<'a>(
         &'a self,
-        first: &'a Survey,
-    ) -> impl Iterator<Item = (&'a (TopicName, u32), &'a Progress)> {
+        first: &'a UpstreamInventory,
+    ) -> impl Iterator<Item = (&'a (TopicName, u32), &'a CopyProgress)> {
         self.partitions.iter().filter(|(key, now)| {
             let then = first.partitions.get(*key);
             !now.is_copied && then.is_some_and(|then| now.position < Some(then.end))
@@ -90,7 +90,7 @@ async fn read_progress(
     log: &PartitionClient<'_>,
     created_at: u64,
     entry: Option<&FeedState>,
-) -> Result<Progress, AdminError> {
+) -> Result<CopyProgress, AdminError> {
     let end = log.log_end().await?;
     let entry = entry.filter(|entry| entry.upstream_created_at == created_at);
     let position = entry.map(|entry| entry.position);
@@ -101,7 +101,7 @@ async fn read_progress(
         }
         _ => position.is_some(),
     };
-    Ok(Progress { created_at, end, position, is_copied })
+    Ok(CopyProgress { created_at, end, position, is_copied })
 }
 
 #[cfg(test)]
@@ -109,26 +109,28 @@ mod tests {
     use super::*;
 
     /// Each partition has a creation time, an end and a position.
-    fn survey(partitions: &[(u64, u64, Option<u64>)]) -> Survey {
+    fn inventory(partitions: &[(u64, u64, Option<u64>)]) -> UpstreamInventory {
         let each = (0..).zip(partitions).map(|(id, &(created_at, end, position))| {
-            let progress = Progress { created_at, end, position, is_copied: position >= Some(end) };
+            let progress =
+                CopyProgress { created_at, end, position, is_copied: position >= Some(end) };
             ((TopicName::new("s", "t"), id), progress)
         });
-        Survey { partitions: each.collect(), ..Survey::default() }
+        UpstreamInventory { partitions: each.collect(), ..UpstreamInventory::default() }
     }
 
     #[test]
     fn a_longer_a_recreated_and_an_added_partition_are_growth() {
-        let before = survey(&[(1, 5, None), (1, 5, None), (1, 5, None), (1, 1, None)]);
-        let now = survey(&[(1, 5, None), (1, 6, None), (2, 5, None), (1, 0, None), (1, 0, None)]);
+        let before = inventory(&[(1, 5, None), (1, 5, None), (1, 5, None), (1, 1, None)]);
+        let now =
+            inventory(&[(1, 5, None), (1, 6, None), (2, 5, None), (1, 0, None), (1, 0, None)]);
         let grown = ["1 grew from offset 5 to 6", "2 is new", "4 is new"];
         assert_eq!(now.growth_since(&before), grown.map(|it| format!("s/t partition {it}")));
     }
 
     #[test]
     fn a_partition_is_behind_until_it_passes_the_first_end_and_even_if_it_is_empty() {
-        let first = survey(&[(1, 5, None), (1, 5, None), (1, 0, None)]);
-        let now = survey(&[(1, 9, Some(5)), (1, 9, Some(4)), (1, 0, None), (1, 3, None)]);
+        let first = inventory(&[(1, 5, None), (1, 5, None), (1, 0, None)]);
+        let now = inventory(&[(1, 9, Some(5)), (1, 9, Some(4)), (1, 0, None), (1, 3, None)]);
         let behind = |first| now.behind(first).map(|((_, id), _)| *id).collect::<Vec<_>>();
         assert_eq!((behind(&first), behind(&now)), (vec![1, 2], vec![0, 1, 2, 3]));
     }

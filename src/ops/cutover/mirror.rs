@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::{CutoverRequest, Failure};
+use super::{CommandFailure, CutoverRequest};
 use crate::batch::{Direction, TopicName};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
@@ -28,24 +28,24 @@ pub(super) trait Mirror {
     fn has_daemon(&self) -> bool;
 
     /// The source's object in the status of its daemon, or as the members of its group report it.
-    fn status(&self) -> Result<Option<Value>, Failure>;
+    fn status(&self) -> Result<Option<Value>, CommandFailure>;
 
-    fn held_topics(&mut self) -> Result<HeldTopics, Failure>;
+    fn held_topics(&mut self) -> Result<HeldTopics, CommandFailure>;
 
     /// Returns when these topics are not copied, and their acked positions are saved.
-    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure>;
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), CommandFailure>;
 
-    fn is_paused(&mut self) -> Result<bool, Failure>;
+    fn is_paused(&mut self) -> Result<bool, CommandFailure>;
 
-    fn is_cut_over(&mut self) -> Result<bool, Failure>;
+    fn is_cut_over(&mut self) -> Result<bool, CommandFailure>;
 
     /// Returns when no partition is copied and every acked position is saved.
-    fn pause(&mut self) -> Result<(), Failure>;
+    fn pause(&mut self) -> Result<(), CommandFailure>;
 
-    fn resume(&mut self) -> Result<(), Failure>;
+    fn resume(&mut self) -> Result<(), CommandFailure>;
 
     /// The source must be paused, so that a release that does not know the marker stops too.
-    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure>;
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure>;
 }
 
 pub(super) struct LocalMirror<'a> {
@@ -61,14 +61,14 @@ impl<'a> LocalMirror<'a> {
     pub fn open(
         config: &'a Config,
         args: &'a CutoverRequest<'_>,
-    ) -> Result<LocalMirror<'a>, Failure> {
+    ) -> Result<LocalMirror<'a>, CommandFailure> {
         let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
         let state = |error: StateDirError| (Exit::State, error.to_string());
         let connect = || {
             let daemon = (args.connect)()?;
             daemon.status().map(|_| daemon)
         };
-        let unusable = |(exit, why): Failure| {
+        let unusable = |(exit, why): CommandFailure| {
             let held = "a process holds state_dir; if it is a daemon, stop it or make it reachable";
             (exit, format!("{held}: {why}"))
         };
@@ -93,7 +93,7 @@ impl<'a> LocalMirror<'a> {
         Pauses::new(&self.config.daemon.state_dir, &self.faults)
     }
 
-    fn failed(&self, error: std::io::Error) -> Failure {
+    fn failed(&self, error: std::io::Error) -> CommandFailure {
         (Exit::State, format!("a marker in {}: {error}", self.config.daemon.state_dir.display()))
     }
 }
@@ -103,22 +103,22 @@ impl Mirror for LocalMirror<'_> {
         self.daemon.is_some()
     }
 
-    fn status(&self) -> Result<Option<Value>, Failure> {
+    fn status(&self) -> Result<Option<Value>, CommandFailure> {
         self.daemon.as_ref().map(|daemon| daemon.status()).transpose()
     }
 
-    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+    fn held_topics(&mut self) -> Result<HeldTopics, CommandFailure> {
         held_topics::read(&self.config.daemon.state_dir, self.key).map_err(|why| (Exit::State, why))
     }
 
-    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), CommandFailure> {
         let written = held_topics::write(&self.config.daemon.state_dir, self.key, held);
         written.map_err(|error| self.failed(error))?;
         // The daemon reads the list at both commands, and this one changes nothing else.
         let command = if self.is_paused()? { "pause" } else { "resume" };
         let Some(daemon) = &self.daemon else { return Ok(()) };
         daemon.command(command)?;
-        await_status(daemon, |mut status| {
+        await_status(&**daemon, |mut status| {
             // Status must no longer show a pause that has ended.
             let mut others = status.clone();
             keep_topics(&mut others, |name| held.of(name) != Some(TopicHold::CuttingOver));
@@ -128,15 +128,15 @@ impl Mirror for LocalMirror<'_> {
         })
     }
 
-    fn is_paused(&mut self) -> Result<bool, Failure> {
+    fn is_paused(&mut self) -> Result<bool, CommandFailure> {
         self.markers().is_paused(self.key).map_err(|error| self.failed(error))
     }
 
-    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+    fn is_cut_over(&mut self) -> Result<bool, CommandFailure> {
         self.markers().is_cut_over(self.key).map_err(|error| self.failed(error))
     }
 
-    fn pause(&mut self) -> Result<(), Failure> {
+    fn pause(&mut self) -> Result<(), CommandFailure> {
         let Some(daemon) = &self.daemon else {
             return self.markers().set_paused(self.key, true).map_err(|error| self.failed(error));
         };
@@ -145,22 +145,25 @@ impl Mirror for LocalMirror<'_> {
             let why = "the daemon that answers uses another state_dir than this configuration";
             return Err((Exit::Usage, why.to_owned()));
         }
-        await_status(daemon, |status| is_at_rest(&status))
+        await_status(&**daemon, |status| is_at_rest(&status))
     }
 
-    fn resume(&mut self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), CommandFailure> {
         match &self.daemon {
             Some(daemon) => daemon.command("resume"),
             None => self.markers().set_paused(self.key, false).map_err(|error| self.failed(error)),
         }
     }
 
-    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), Failure> {
+    fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure> {
         self.markers().set_cut_over(self.key, failback).map_err(|error| self.failed(error))
     }
 }
 
-fn await_status(daemon: &SourceHandle, holds: impl Fn(Value) -> bool) -> Result<(), Failure> {
+fn await_status(
+    daemon: &dyn RunningSource,
+    holds: impl Fn(Value) -> bool,
+) -> Result<(), CommandFailure> {
     let started = Instant::now();
     while !holds(daemon.status()?) {
         if started.elapsed() > PAUSE_LIMIT {

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::Failure;
-use super::inventory::Survey;
+use super::CommandFailure;
+use super::inventory::UpstreamInventory;
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::offsets::Report;
 use crate::ops::exit::Exit;
 use crate::ops::verify::outcome::{Verified, topic_json};
 use crate::statefile::control::ControlState;
-use crate::status::readiness::{Readiness, kind};
+use crate::status::readiness::{CutoverReadiness, kind};
 
 /// The most names in one line.
 const MOST_NAMED: usize = 3;
 
 /// A reason to refuse, which `--force` overrides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Obstacle {
+pub(crate) enum CutoverObstacle {
     UpstreamUnreachable,
     UpstreamGrows,
     Behind,
@@ -27,14 +27,14 @@ pub(crate) enum Obstacle {
     Tails,
 }
 
-impl Obstacle {
+impl CutoverObstacle {
     fn as_str(self) -> &'static str {
         match self {
-            Obstacle::UpstreamUnreachable => "upstream_unreachable",
-            Obstacle::UpstreamGrows => "upstream_grows",
-            Obstacle::Behind => "behind",
-            Obstacle::TopicsRefused => "topics_refused",
-            Obstacle::Tails => "tails",
+            CutoverObstacle::UpstreamUnreachable => "upstream_unreachable",
+            CutoverObstacle::UpstreamGrows => "upstream_grows",
+            CutoverObstacle::Behind => "behind",
+            CutoverObstacle::TopicsRefused => "topics_refused",
+            CutoverObstacle::Tails => "tails",
         }
     }
 }
@@ -51,8 +51,8 @@ pub(crate) struct Missing {
 }
 
 impl Missing {
-    pub fn of_survey(survey: &Survey) -> Vec<Missing> {
-        let open = survey.partitions.iter().filter(|(_, it)| it.position < Some(it.end));
+    pub fn of_inventory(inventory: &UpstreamInventory) -> Vec<Missing> {
+        let open = inventory.partitions.iter().filter(|(_, it)| it.position < Some(it.end));
         let missing = open.map(|((topic, partition), it)| Missing {
             topic: topic.clone(),
             partition: *partition,
@@ -103,7 +103,7 @@ pub(crate) fn few(names: &[String]) -> String {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Summary {
+pub(crate) struct CutoverSummary {
     pub is_dry_run: bool,
     pub is_forced: bool,
     /// Those of `--topic`.
@@ -111,7 +111,7 @@ pub(crate) struct Summary {
     /// The marker is durable.
     pub is_cut_over: bool,
     /// With the exit code of a refusal, and what was seen and what to do.
-    pub obstacles: BTreeMap<Obstacle, (Exit, String)>,
+    pub obstacles: BTreeMap<CutoverObstacle, (Exit, String)>,
     pub stops: Stops,
     pub missing: Vec<Missing>,
     /// The time up to which `missing` is complete.
@@ -119,16 +119,16 @@ pub(crate) struct Summary {
     /// What cannot be known, and what the operator should do next.
     pub warnings: Vec<String>,
     pub tails: Option<Verified>,
-    pub offsets: Option<Offsets>,
+    pub offsets: Option<LastOffsetSync>,
     /// Its obstacles and warnings follow those above.
-    pub readiness: Readiness,
+    pub readiness: CutoverReadiness,
     /// The topics whose marks were removed, or would be.
     pub marked: Option<usize>,
     /// What ended the command early.
-    pub failure: Option<Failure>,
+    pub failure: Option<CommandFailure>,
 }
 
-impl Summary {
+impl CutoverSummary {
     pub fn is_refused(&self) -> bool {
         !self.is_forced && self.all_obstacles().next().is_some()
     }
@@ -144,7 +144,7 @@ impl Summary {
 
     fn all_warnings(&self) -> Vec<String> {
         let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
-        let in_use = self.offsets.iter().flat_map(Offsets::warnings);
+        let in_use = self.offsets.iter().flat_map(LastOffsetSync::warnings);
         self.warnings.iter().cloned().chain(in_use).chain(shared).collect()
     }
 
@@ -173,8 +173,8 @@ impl Summary {
             (true, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, "older messages that the destination does not hold"),
-            (has(Obstacle::TopicsRefused), "the topics that are left out"),
-            (has(Obstacle::Tails), "the findings of the tail comparison"),
+            (has(CutoverObstacle::TopicsRefused), "the topics that are left out"),
+            (has(CutoverObstacle::Tails), "the findings of the tail comparison"),
         ];
         let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
         named.collect::<Vec<_>>().join(" and ")
@@ -228,7 +228,7 @@ impl Summary {
             "warnings": self.all_warnings(),
             "readiness": self.offsets.as_ref().map(|_| &self.readiness),
             "tails": self.tails.as_ref().map(Verified::json),
-            "offsets": self.offsets.as_ref().map(Offsets::json),
+            "offsets": self.offsets.as_ref().map(LastOffsetSync::json),
             "marked_topics": self.marked,
             "failure": self.failure.as_ref().map(|(_, why)| why),
         })
@@ -236,9 +236,9 @@ impl Summary {
 }
 
 #[derive(Debug)]
-pub(super) struct Offsets(pub Report);
+pub(super) struct LastOffsetSync(pub Report);
 
-impl Offsets {
+impl LastOffsetSync {
     /// The groups that are still in use upstream, and so may move on after the sync.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.0.groups.iter().filter(|it| it.is_in_use).map(|group| {

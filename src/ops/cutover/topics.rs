@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::mirror::{Mirror, keep_topics};
 use super::summary::few;
-use super::{CutoverRequest, Failure};
+use super::{CommandFailure, CutoverRequest};
 use crate::batch::{Direction, TopicName};
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
@@ -19,7 +19,7 @@ use crate::ops::{topics, verify};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 
 /// What a run of the command is about.
-pub(super) struct Subject<'a> {
+pub(super) struct CutoverScope<'a> {
     /// Its source has only the topics that are to be cut over.
     pub config: Config,
     pub mirror: Box<dyn Mirror + 'a>,
@@ -32,7 +32,7 @@ pub(super) fn select<'a>(
     source: &MirrorPlan,
     args: &CutoverRequest<'_>,
     mut mirror: Box<dyn Mirror + 'a>,
-) -> Result<Subject<'a>, Failure> {
+) -> Result<CutoverScope<'a>, CommandFailure> {
     let (held, mut chosen) = (mirror.held_topics()?, find(config, source, &args.topic)?);
     let is_chosen = |name: &TopicName| {
         args.topic.is_empty() || chosen.iter().any(|topic| topic.upstream == *name)
@@ -54,7 +54,7 @@ pub(super) fn select<'a>(
     let mut config = config.clone();
     if args.topic.is_empty() {
         topics::leave_out(&mut config, &source.key, &held);
-        return Ok(Subject { config, mirror, warning });
+        return Ok(CutoverScope { config, mirror, warning });
     }
     if !mirror.is_cut_over()? {
         let topics = chosen.iter().map(|topic| topic.upstream.clone()).collect();
@@ -63,12 +63,16 @@ pub(super) fn select<'a>(
     topics::edit(&mut config, &source.key, |plan, selection| {
         (plan.topics, *selection) = (chosen, Selection::default());
     });
-    Ok(Subject { config, mirror, warning })
+    Ok(CutoverScope { config, mirror, warning })
 }
 
 /// The topics of the source that have these upstream names. Upstream is asked only for a topic
 /// that is neither listed nor saved.
-fn find(config: &Config, source: &MirrorPlan, names: &[String]) -> Result<Vec<TopicPlan>, Failure> {
+fn find(
+    config: &Config,
+    source: &MirrorPlan,
+    names: &[String],
+) -> Result<Vec<TopicPlan>, CommandFailure> {
     let names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     if names.is_empty() {
         return Ok(Vec::new());
@@ -101,7 +105,10 @@ fn find(config: &Config, source: &MirrorPlan, names: &[String]) -> Result<Vec<To
 }
 
 /// `--undo`: copies the topics again.
-pub(super) fn undo(args: &CutoverRequest<'_>, mirror: &mut dyn Mirror) -> Result<(), Failure> {
+pub(super) fn undo(
+    args: &CutoverRequest<'_>,
+    mirror: &mut dyn Mirror,
+) -> Result<(), CommandFailure> {
     let (source, mut held) = (&args.source, mirror.held_topics()?);
     if mirror.is_cut_over()? {
         let why = format!("source {source:?} was cut over as a whole; `tidegate status` tells how");
@@ -125,7 +132,7 @@ struct TopicsMirror<'a> {
 
 impl TopicsMirror<'_> {
     /// A topic that is cut over stays so.
-    fn set(&mut self, hold: Option<TopicHold>) -> Result<(), Failure> {
+    fn set(&mut self, hold: Option<TopicHold>) -> Result<(), CommandFailure> {
         let old = self.source.held_topics()?;
         let mut new = old.clone();
         for name in self.topics.iter().filter(|it| old.of(it) != Some(TopicHold::CutOver)) {
@@ -141,38 +148,38 @@ impl Mirror for TopicsMirror<'_> {
         self.source.has_daemon()
     }
 
-    fn status(&self) -> Result<Option<Value>, Failure> {
+    fn status(&self) -> Result<Option<Value>, CommandFailure> {
         let mut status = self.source.status()?;
         status.iter_mut().for_each(|it| keep_topics(it, |name| self.topics.contains(name)));
         Ok(status)
     }
 
-    fn is_paused(&mut self) -> Result<bool, Failure> {
+    fn is_paused(&mut self) -> Result<bool, CommandFailure> {
         self.source.is_paused()
     }
 
-    fn is_cut_over(&mut self) -> Result<bool, Failure> {
+    fn is_cut_over(&mut self) -> Result<bool, CommandFailure> {
         let held = self.source.held_topics()?;
         Ok(self.topics.iter().all(|name| held.of(name) == Some(TopicHold::CutOver)))
     }
 
-    fn pause(&mut self) -> Result<(), Failure> {
+    fn pause(&mut self) -> Result<(), CommandFailure> {
         self.set(Some(TopicHold::CuttingOver))
     }
 
-    fn resume(&mut self) -> Result<(), Failure> {
+    fn resume(&mut self) -> Result<(), CommandFailure> {
         self.set(None)
     }
 
-    fn stop_for_good(&mut self, _: Option<&Direction>) -> Result<(), Failure> {
+    fn stop_for_good(&mut self, _: Option<&Direction>) -> Result<(), CommandFailure> {
         self.set(Some(TopicHold::CutOver))
     }
 
-    fn held_topics(&mut self) -> Result<HeldTopics, Failure> {
+    fn held_topics(&mut self) -> Result<HeldTopics, CommandFailure> {
         self.source.held_topics()
     }
 
-    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), Failure> {
+    fn hold_topics(&mut self, held: &HeldTopics) -> Result<(), CommandFailure> {
         self.source.hold_topics(held)
     }
 }

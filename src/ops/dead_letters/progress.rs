@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::Target;
+use super::DeadLetterTopic;
 use crate::batch::TopicName;
 use crate::iggy_wire::MessageView;
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::statedir;
 use crate::statefile::store::MODE;
 
@@ -64,7 +64,7 @@ pub(super) fn digest(message: &MessageView<'_>) -> u64 {
     XxHash3_64::oneshot_with_seed(seed, message.payload)
 }
 
-fn path(target: &Target, ending: &str) -> PathBuf {
+fn path(target: &DeadLetterTopic, ending: &str) -> PathBuf {
     target.state_dir.join(format!("{}.replayed{ending}", target.source))
 }
 
@@ -73,7 +73,7 @@ fn create(path: &Path) -> io::Result<File> {
 }
 
 /// Keeps other replays of the source out until the file is closed.
-pub(super) fn lock(target: &Target) -> Result<File, Failure> {
+pub(super) fn lock(target: &DeadLetterTopic) -> Result<File, CommandFailure> {
     let path = path(target, ".lock");
     let failed = |why: io::Error| (Exit::State, format!("{path:?} cannot be locked: {why}"));
     statedir::check_directory(&target.state_dir).map_err(|why| (Exit::State, why.to_string()))?;
@@ -88,7 +88,7 @@ pub(super) fn lock(target: &Target) -> Result<File, Failure> {
 }
 
 impl Progress {
-    pub fn read(target: &Target) -> Result<Progress, Failure> {
+    pub fn read(target: &DeadLetterTopic) -> Result<Progress, CommandFailure> {
         let path = path(target, "");
         let parsed = match fs::read(&path) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Progress::default()),
@@ -108,7 +108,7 @@ impl Progress {
     }
 
     /// Replaces the file atomically and durably.
-    pub fn save(&mut self, target: &Target) -> Result<(), Failure> {
+    pub fn save(&mut self, target: &DeadLetterTopic) -> Result<(), CommandFailure> {
         self.version = VERSION;
         let (new, path) = (path(target, ".new"), path(target, ""));
         let write = || {

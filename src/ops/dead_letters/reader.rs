@@ -11,20 +11,20 @@ use crate::iggy_wire::{PollFrom, Record};
 /// The messages of one poll.
 pub(super) const POLL_COUNT: u32 = 1000;
 
-pub(super) struct Reader {
+pub(super) struct LetterReader {
     topic: TopicName,
     created_at: u64,
     /// The offsets that are left of each partition.
     unread: VecDeque<(u32, Range<u64>)>,
 }
 
-impl Reader {
+impl LetterReader {
     /// Also removes from `progress` the partitions that no longer hold the replayed letters.
     pub async fn open(
         cluster: &AdminClient,
         topic: &TopicName,
         progress: &mut Progress,
-    ) -> Result<Reader, AdminError> {
+    ) -> Result<LetterReader, AdminError> {
         let info = cluster.topic(topic).await?;
         let (created_at, partitions) =
             info.map_or((0, 0), |it| (it.created_at, it.partitions_count));
@@ -44,7 +44,7 @@ impl Reader {
             }
             unread.push_back((partition, 0..end));
         }
-        Ok(Reader { topic: topic.clone(), created_at, unread })
+        Ok(LetterReader { topic: topic.clone(), created_at, unread })
     }
 
     /// The next records, which begin after the letters in `skipped`, and their partition.

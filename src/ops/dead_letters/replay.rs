@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::progress::{self, Progress, Sending, digest};
-use super::reader::{POLL_COUNT, Reader, read_from};
-use super::{Output, Target, peer};
+use super::reader::{LetterReader, POLL_COUNT, read_from};
+use super::{DeadLetterOutput, DeadLetterTopic, peer};
 use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
@@ -22,17 +22,17 @@ use crate::fanout::ensure::{Ensure, Outcome, Recipe, TopicFacts, durability_prob
 use crate::fanout::transform::UNREADABLE;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
 use crate::status::outcomes::printable;
 use crate::time::Millis;
 
 /// The letters for one partition of one topic, in their order.
-type Groups<'a> = BTreeMap<(TopicName, u32), Vec<MessageView<'a>>>;
+type LettersByPartition<'a> = BTreeMap<(TopicName, u32), Vec<MessageView<'a>>>;
 
-struct Replay<'r> {
+struct LetterReplay<'r> {
     cluster: &'r AdminClient,
-    target: &'r Target,
+    target: &'r DeadLetterTopic,
     plan: &'r DeliveryPlan,
     is_dry: bool,
     progress: Progress,
@@ -45,16 +45,16 @@ struct Replay<'r> {
 
 pub(super) async fn run(
     cluster: &AdminClient,
-    target: &Target,
+    target: &DeadLetterTopic,
     is_dry: bool,
-) -> Result<Output, Failure> {
+) -> Result<DeadLetterOutput, CommandFailure> {
     let Some(plan) = target.plan.as_deref() else {
         let why = "is an exactly-once mirror, which a further message in its copy would stop";
         return Err((Exit::Usage, format!("source {:?} {why}; use list and show", target.source)));
     };
     let _lock = (!is_dry).then(|| progress::lock(target)).transpose()?;
     let (progress, (topics, sent, kept)) = (Progress::read(target)?, Default::default());
-    let mut replay = Replay { cluster, target, plan, is_dry, progress, topics, sent, kept };
+    let mut replay = LetterReplay { cluster, target, plan, is_dry, progress, topics, sent, kept };
     replay.all().await.map_err(|(exit, why)| {
         let sent: u64 = replay.sent.values().sum();
         (exit, format!("{why}; {sent} letters were replayed, and another replay continues there"))
@@ -62,14 +62,14 @@ pub(super) async fn run(
     Ok(replay.output())
 }
 
-impl Replay<'_> {
-    async fn all(&mut self) -> Result<(), Failure> {
+impl LetterReplay<'_> {
+    async fn all(&mut self) -> Result<(), CommandFailure> {
         if let Some(sending) = self.progress.sending.take()
             && self.has_arrived(&sending).await?
         {
             self.progress.add(sending);
         }
-        let reader = Reader::open(self.cluster, &self.target.topic, &mut self.progress);
+        let reader = LetterReader::open(self.cluster, &self.target.topic, &mut self.progress);
         let mut reader = reader.await.map_err(peer)?;
         while let Some((from, records)) =
             reader.next(self.cluster, &self.progress).await.map_err(peer)?
@@ -92,7 +92,7 @@ impl Replay<'_> {
     }
 
     /// Whether the destination has the batch of a replay that was interrupted.
-    async fn has_arrived(&mut self, sending: &Sending) -> Result<bool, Failure> {
+    async fn has_arrived(&mut self, sending: &Sending) -> Result<bool, CommandFailure> {
         let (topic, partition) =
             (TopicName::new(&sending.stream, &sending.topic), sending.partition);
         let info = self.cluster.topic(&topic).await.map_err(peer)?;
@@ -121,8 +121,8 @@ impl Replay<'_> {
         from: u32,
         records: &'a [Record],
         encoded: &'a BTreeMap<u64, Encoded>,
-    ) -> Result<Groups<'a>, Failure> {
-        let mut groups = Groups::new();
+    ) -> Result<LettersByPartition<'a>, CommandFailure> {
+        let mut groups = LettersByPartition::new();
         for message in records.iter().flat_map(Record::messages) {
             if self.progress.has(from, message.offset) || self.target.is_foreign(&message) {
                 continue;
@@ -153,7 +153,7 @@ impl Replay<'_> {
         &mut self,
         letter: &Letter<'_>,
         from: u32,
-    ) -> Result<Result<(TopicName, u32), String>, Failure> {
+    ) -> Result<Result<(TopicName, u32), String>, CommandFailure> {
         if letter.source().is_none() && self.target.is_shared {
             return Ok(Err("unknown_source".to_owned()));
         }
@@ -181,7 +181,10 @@ impl Replay<'_> {
     }
 
     /// Finds a topic, or creates it as the source would. A dry run assumes that it could.
-    async fn look_up(&mut self, topic: &TopicName) -> Result<Result<TopicFacts, String>, Failure> {
+    async fn look_up(
+        &mut self,
+        topic: &TopicName,
+    ) -> Result<Result<TopicFacts, String>, CommandFailure> {
         let (plan, defaults) = (self.plan, &self.plan.routing.topic_defaults);
         let facts = match self.cluster.topic(topic).await.map_err(peer)? {
             Some(info) => TopicFacts {
@@ -227,7 +230,7 @@ impl Replay<'_> {
         (to, partition): (&TopicName, u32),
         batch: &[MessageView<'_>],
         last_digest: Option<u64>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let messages = batch.iter().map(
             |&MessageView { id, origin_timestamp, payload, user_headers, .. }| Message {
                 id,
@@ -259,8 +262,8 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn output(&self) -> Output {
-        let (Target { source, topic, .. }, is_dry) = (self.target, self.is_dry);
+    fn output(&self) -> DeadLetterOutput {
+        let (DeadLetterTopic { source, topic, .. }, is_dry) = (self.target, self.is_dry);
         let [sent, kept]: [u64; 2] = [&self.sent, &self.kept].map(|it| it.values().sum());
         let (verb, stay) = if is_dry { ("would be", "would stay") } else { ("were", "stay") };
         let row = |(name, count): (&String, &u64)| vec![count.to_string(), printable(name)];
@@ -277,7 +280,7 @@ impl Replay<'_> {
             "source": &**source, "topic": topic.to_string(), "dry_run": is_dry,
             "replayed": sent, "kept": kept, "destinations": self.sent, "reasons": self.kept,
         });
-        Output { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } }
+        DeadLetterOutput { text, json, exit: if kept == 0 { Exit::Ok } else { Exit::Findings } }
     }
 }
 

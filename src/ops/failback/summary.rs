@@ -5,14 +5,14 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use crate::batch::{Direction, TopicName};
-use crate::ops::exit::{Exit, Failure};
-use crate::ops::rebuild::outcome::{self, Outcome};
+use crate::ops::exit::{CommandFailure, Exit};
+use crate::ops::rebuild::outcome::{self, RebuildOutcome};
 use crate::ops::topics::Refusal;
 use crate::ops::verify::outcome::topic_json;
 
 /// A reason to refuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Obstacle {
+pub(crate) enum FailbackObstacle {
     NotCutOver,
     /// `--force` overrides this one and the next.
     NoAgreement,
@@ -20,19 +20,19 @@ pub(crate) enum Obstacle {
     Grows,
 }
 
-impl Obstacle {
+impl FailbackObstacle {
     fn as_str(self) -> &'static str {
         match self {
-            Obstacle::NotCutOver => "not_cut_over",
-            Obstacle::NoAgreement => "no_agreement",
-            Obstacle::TopicsRefused => "topics_refused",
-            Obstacle::Grows => "old_primary_grows",
+            FailbackObstacle::NotCutOver => "not_cut_over",
+            FailbackObstacle::NoAgreement => "no_agreement",
+            FailbackObstacle::TopicsRefused => "topics_refused",
+            FailbackObstacle::Grows => "old_primary_grows",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum FailbackStage {
     #[default]
     Unchanged,
     /// Some positions may have the new direction.
@@ -48,25 +48,25 @@ pub(crate) struct Uncopied {
 }
 
 #[derive(Default)]
-pub(crate) struct Summary {
+pub(crate) struct FailbackSummary {
     source: String,
     is_dry_run: bool,
     pub direction: Option<Direction>,
-    pub progress: Progress,
+    pub progress: FailbackStage,
     /// The outcomes of the rebuild, as text and as JSON.
     table: String,
     partitions: Vec<Value>,
     pub uncopied: Vec<Uncopied>,
     /// With what was seen and what to do.
-    pub obstacles: Vec<(Obstacle, String)>,
+    pub obstacles: Vec<(FailbackObstacle, String)>,
     pub warnings: Vec<String>,
     /// What ended the command early.
-    pub failure: Option<Failure>,
+    pub failure: Option<CommandFailure>,
 }
 
-impl Summary {
-    pub fn new(source: &str, is_dry_run: bool) -> Summary {
-        Summary { source: source.to_owned(), is_dry_run, ..Summary::default() }
+impl FailbackSummary {
+    pub fn new(source: &str, is_dry_run: bool) -> FailbackSummary {
+        FailbackSummary { source: source.to_owned(), is_dry_run, ..FailbackSummary::default() }
     }
 
     /// `saved` is the direction of an earlier failback, which leaves nothing to do unless a
@@ -75,26 +75,26 @@ impl Summary {
         if is_partial {
             let why = "only single topics are cut over, and a failback reverses the whole source; \
                        run `tidegate cutover` without --topic first";
-            return self.obstacles.push((Obstacle::NotCutOver, why.to_owned()));
+            return self.obstacles.push((FailbackObstacle::NotCutOver, why.to_owned()));
         }
         let advice = "a failback follows `tidegate cutover`, with --force if upstream is gone";
         if saved.is_none() {
             let why = format!("the source is not cut over; {advice}");
-            return self.obstacles.push((Obstacle::NotCutOver, why));
+            return self.obstacles.push((FailbackObstacle::NotCutOver, why));
         }
-        (self.direction, self.progress) = (saved, Progress::Done);
+        (self.direction, self.progress) = (saved, FailbackStage::Done);
         self.warnings.push(format!("it has failed back before, and nothing was changed; {advice}"));
         self.warnings.push("the copy was not checked; `tidegate status` shows any stop".into());
     }
 
-    pub fn handle_outcomes(&mut self, outcomes: &[Outcome]) {
+    pub fn handle_outcomes(&mut self, outcomes: &[RebuildOutcome]) {
         self.table = outcome::text(outcomes);
-        self.partitions = outcomes.iter().map(Outcome::json).collect();
+        self.partitions = outcomes.iter().map(RebuildOutcome::json).collect();
         self.uncopied.extend(outcomes.iter().filter_map(|it| {
             let (topic, partition) = (it.downstream.clone(), it.partition?);
             Some(Uncopied { topic, partition, offsets: it.unshared.clone()? })
         }));
-        let start = |it: &Outcome| Some(it.replaced.as_ref()?.deltas.first()?.from_upstream);
+        let start = |it: &RebuildOutcome| Some(it.replaced.as_ref()?.deltas.first()?.from_upstream);
         let mut late = outcomes.iter().filter_map(|it| Some((it, start(it).filter(|at| *at > 0)?)));
         if let Some((first, start)) = late.next() {
             self.warnings.push(format!(
@@ -113,7 +113,7 @@ impl Summary {
                 outcomes.len(),
                 first.name(),
             );
-            self.obstacles.push((Obstacle::NoAgreement, why));
+            self.obstacles.push((FailbackObstacle::NoAgreement, why));
         }
     }
 
@@ -123,7 +123,7 @@ impl Summary {
             "{} topics are left out, such as {upstream} ({why}); exclude or fix them",
             topics.len()
         );
-        self.obstacles.push((Obstacle::TopicsRefused, why));
+        self.obstacles.push((FailbackObstacle::TopicsRefused, why));
     }
 
     pub fn exit(&self) -> Exit {
@@ -135,8 +135,8 @@ impl Summary {
     fn result(&self) -> (&'static str, String) {
         let way = self.direction.as_ref().map(ToString::to_string).unwrap_or_default();
         match self.progress {
-            Progress::Done => ("failed_back", format!("failed back; the mirror copies {way}")),
-            Progress::Begun => ("incomplete", "still cut over; run this command again".into()),
+            FailbackStage::Done => ("failed_back", format!("failed back; the mirror copies {way}")),
+            FailbackStage::Begun => ("incomplete", "still cut over; run this command again".into()),
             _ if self.failure.is_some() => ("failed", "not failed back".into()),
             _ if !self.obstacles.is_empty() => ("refused", "not failed back".into()),
             _ => ("ready", format!("ready to copy {way}; nothing was changed")),
@@ -154,7 +154,7 @@ impl Summary {
             add("warning: ", &format!("only {old} has {what}"));
         }
         self.warnings.iter().for_each(|it| add("warning: ", it));
-        let label = if self.progress == Progress::Done { "forced: " } else { "refused: " };
+        let label = if self.progress == FailbackStage::Done { "forced: " } else { "refused: " };
         self.obstacles.iter().for_each(|(_, why)| add(label, why));
         self.failure.iter().for_each(|(_, why)| add("error: ", why));
         add("", &self.result().1);

@@ -13,12 +13,12 @@ use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, TopicInfo, Verify};
 use crate::ingest::history::{end_of_last_poll, fingerprint};
 use crate::ingest::holes::LastBelow;
-use crate::ops::clusters::{Clusters, with_clusters};
-use crate::ops::rebuild::search::agreement::{Agreement, Evidence, agreed};
+use crate::ops::clusters::{MirrorClusters, with_clusters};
+use crate::ops::rebuild::search::agreement::{Agreement, PartitionEvidence, agreed};
 use crate::ops::rebuild::search::entry::Identity;
 use crate::ops::rebuild::search::reverse::reversed;
 use crate::ops::rebuild::search::{Counted, ReadRequest, Refusal, Search, Side, Step, Verdict};
-use crate::ops::state::forget::Selection;
+use crate::ops::state::forget::EntrySelection;
 use crate::ops::{text, topics};
 use crate::shard::driver::clock::wall;
 use crate::statefile::{FeedState, LastMessage};
@@ -33,10 +33,10 @@ const ANCHOR_REPLY: u64 = 1 << 20;
 
 /// The partitions to search, and what is known of them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct LookupRequest<'a> {
     pub source: &'a MirrorPlan,
     /// `None` selects the whole source.
-    pub selection: Option<Selection<'a>>,
+    pub selection: Option<EntrySelection<'a>>,
     /// The next upstream offset by partition, as given by the operator. If any is given, only these
     /// partitions are examined.
     pub accept: &'a BTreeMap<u32, u64>,
@@ -50,16 +50,16 @@ pub(crate) struct Wanted<'a> {
 
 /// The result for one partition, or for a topic of which no partition can be examined.
 #[derive(Debug)]
-pub(crate) struct Looked {
+pub(crate) struct PartitionLookup {
     /// Index into the source's topics.
     pub topic: usize,
     pub partition: Option<u32>,
-    pub answer: Answer,
+    pub answer: LookupAnswer,
 }
 
 /// The result of querying the clusters.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum LookupAnswer {
     /// A topic or partition is missing. Holds the description and the advice.
     Missing(String, &'static str),
     /// A former upstream no longer has the topic or the partition of this entry.
@@ -74,7 +74,7 @@ pub(crate) enum Answer {
 pub(crate) struct Searched {
     pub identity: Identity,
     pub verdict: Verdict,
-    pub evidence: Evidence,
+    pub evidence: PartitionEvidence,
     /// The saved entry of the opposite direction, and that entry turned around.
     pub reversed: Option<(FeedState, FeedState)>,
     /// What `--accept-tail auto` accepts.
@@ -96,12 +96,12 @@ struct PartitionPair<'a> {
 /// What there is to do for a partition, or for a whole topic.
 enum Examination<'a> {
     /// The lookups alone have the result.
-    Done(Looked),
+    Done(PartitionLookup),
     Search(PartitionPair<'a>),
 }
 
 /// The logs of one partition on both clusters.
-struct Logs<'a> {
+struct PartitionLogs<'a> {
     up: PartitionClient<'a>,
     /// At a node that shows the true end.
     down: PartitionClient<'a>,
@@ -120,14 +120,20 @@ pub(crate) fn with_discovered(
     Ok(found.plan)
 }
 
-pub(crate) fn discover(config: &Config, source: &MirrorPlan) -> Result<topics::Topics, String> {
+pub(crate) fn discover(
+    config: &Config,
+    source: &MirrorPlan,
+) -> Result<topics::DiscoveredTopics, String> {
     with_both(config, source, async |clusters| topics::discover(config, source, clusters).await)
 }
 
 /// Examines the selected partitions. Fails on a cluster error.
-pub(crate) fn look(config: &Config, wanted: Wanted<'_>) -> Result<Vec<Looked>, String> {
+pub(crate) fn look_up(
+    config: &Config,
+    wanted: LookupRequest<'_>,
+) -> Result<Vec<PartitionLookup>, String> {
     with_both(config, wanted.source, async |clusters| {
-        let Clusters { up, down } = clusters;
+        let MirrorClusters { up, down } = clusters;
         // A send of a daemon that has just died may still be appended.
         let several = down.nodes().await?.are_several();
         monoio::time::sleep(wanted.source.to.settle.among(several)).await;
@@ -147,7 +153,7 @@ pub(crate) fn look(config: &Config, wanted: Wanted<'_>) -> Result<Vec<Looked>, S
             Examination::Done(looked) => Ok(looked),
             Examination::Search(pair) => {
                 let answer = search_partition(clusters, wanted, pair, &reported_at).await?;
-                Ok(Looked { topic: pair.topic, partition: Some(pair.partition), answer })
+                Ok(PartitionLookup { topic: pair.topic, partition: Some(pair.partition), answer })
             }
         })
         .await
@@ -160,7 +166,7 @@ pub(crate) fn ends(
     source: &MirrorPlan,
     of: &[(TopicName, u32)],
 ) -> Result<Vec<u64>, String> {
-    with_both(config, source, async |Clusters { down, .. }: &Clusters| {
+    with_both(config, source, async |MirrorClusters { down, .. }: &MirrorClusters| {
         let names: BTreeSet<&TopicName> = of.iter().map(|(name, _)| name).collect();
         let infos = try_side_by_side(names, async |name| Ok((name, down.topic(name).await?)));
         let infos: BTreeMap<_, _> = infos.await?.into_iter().collect();
@@ -182,7 +188,7 @@ pub(crate) fn turn_around(
     source: &MirrorPlan,
     topics: &BTreeSet<(&TopicName, &TopicName)>,
 ) -> Result<(), String> {
-    let remove = async |Clusters { up, .. }: &Clusters| {
+    let remove = async |MirrorClusters { up, .. }: &MirrorClusters| {
         try_side_by_side(topics, async |(upstream, downstream)| {
             let groups = match up.groups(upstream).await {
                 Err(error) if error.is_unavailable() => return Err(error),
@@ -213,7 +219,7 @@ pub(crate) fn turn_around(
 fn with_both<T>(
     config: &Config,
     source: &MirrorPlan,
-    work: impl AsyncFnOnce(&Clusters) -> Result<T, AdminError>,
+    work: impl AsyncFnOnce(&MirrorClusters) -> Result<T, AdminError>,
 ) -> Result<T, String> {
     with_clusters(config, source, work).map_err(|error| error.to_string())
 }
@@ -221,7 +227,7 @@ fn with_both<T>(
 /// Lists what a rebuild must examine for the source's topic number `index`. `up` and `down`
 /// describe that topic on each cluster, and are `None` where it does not exist.
 fn examinations<'a>(
-    wanted: Wanted<'_>,
+    wanted: LookupRequest<'_>,
     index: usize,
     up: Option<&'a TopicInfo>,
     down: Option<&'a TopicInfo>,
@@ -229,10 +235,10 @@ fn examinations<'a>(
     let (source, topic) = (wanted.source, &wanted.source.topics[index]);
     let only = wanted.selection.and_then(|selection| selection.partition);
     let missing = |name: &TopicName, key: &str, to_do| {
-        Examination::Done(Looked {
+        Examination::Done(PartitionLookup {
             topic: index,
             partition: only,
-            answer: Answer::Missing(format!("{name} does not exist on cluster {key}"), to_do),
+            answer: LookupAnswer::Missing(format!("{name} does not exist on cluster {key}"), to_do),
         })
     };
     let Some(up) = up else {
@@ -249,10 +255,10 @@ fn examinations<'a>(
     };
     let absent: Vec<&FeedState> = wanted.saved.iter().filter(is_absent).collect();
     let mut all = Vec::from_iter(absent.iter().map(|&old| {
-        Examination::Done(Looked {
+        Examination::Done(PartitionLookup {
             topic: index,
             partition: Some(old.partition),
-            answer: Answer::Absent(Box::new(old.clone())),
+            answer: LookupAnswer::Absent(Box::new(old.clone())),
         })
     }));
     let Some(down) = down else {
@@ -275,8 +281,8 @@ fn examinations<'a>(
         all.push(if partition >= up.partitions_count {
             let (name, has) = (&topic.upstream, up.partitions_count);
             let why = format!("upstream {name} has {has} partitions, numbered from 0");
-            let answer = Answer::Missing(why, "name one of those");
-            Examination::Done(Looked { topic: index, partition: Some(partition), answer })
+            let answer = LookupAnswer::Missing(why, "name one of those");
+            Examination::Done(PartitionLookup { topic: index, partition: Some(partition), answer })
         } else {
             Examination::Search(PartitionPair { topic: index, partition, up, down })
         });
@@ -286,11 +292,11 @@ fn examinations<'a>(
 
 /// `reported_at` is the time of the latest progress line of any search.
 async fn search_partition(
-    clusters: &Clusters,
-    wanted: Wanted<'_>,
+    clusters: &MirrorClusters,
+    wanted: LookupRequest<'_>,
     pair: PartitionPair<'_>,
     reported_at: &Cell<Instant>,
-) -> Result<Answer, AdminError> {
+) -> Result<LookupAnswer, AdminError> {
     let PartitionPair { partition, up, down, .. } = pair;
     let topic: &TopicPlan = &wanted.source.topics[pair.topic];
     let identity = Identity {
@@ -303,18 +309,18 @@ async fn search_partition(
     let accept = wanted.accept.get(&partition).copied();
     if partition >= down.partitions_count && accept.is_some() {
         let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
-        return Ok(Answer::Missing(why, "add the partition to the destination first"));
+        return Ok(LookupAnswer::Missing(why, "add the partition to the destination first"));
     }
-    let (verdict, evidence) = (Verdict::Empty, Evidence::default());
+    let (verdict, evidence) = (Verdict::Empty, PartitionEvidence::default());
     let mut it =
         Searched { identity, verdict, evidence, reversed: None, agreement: None, before: None };
     if partition >= down.partitions_count {
         // The daemon creates the partition when it starts.
-        return Ok(Answer::Searched(Box::new(it)));
+        return Ok(LookupAnswer::Searched(Box::new(it)));
     }
     let counted =
         Counted { upstream: messages(up, partition), destination: messages(down, partition) };
-    let logs = Logs {
+    let logs = PartitionLogs {
         up: clusters.up.partition_at_any_node(&topic.upstream, partition).with_sizes_of(up),
         down: clusters.down.partition(&topic.downstream, partition, down).await?,
     };
@@ -338,10 +344,10 @@ async fn search_partition(
         logs.gather(&mut it, saved, down).await?;
     }
     it.reversed = old.cloned().zip(turned);
-    Ok(Answer::Searched(Box::new(it)))
+    Ok(LookupAnswer::Searched(Box::new(it)))
 }
 
-impl Logs<'_> {
+impl PartitionLogs<'_> {
     /// `progress` gets how much of the log is read, and its end.
     async fn search(
         &self,

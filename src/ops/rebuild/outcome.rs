@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use super::lookup::{Answer, Looked, Searched};
+use super::lookup::{LookupAnswer, PartitionLookup, Searched};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::TopicPlan;
 use crate::ops::rebuild::search::agreement::{Agreement, trimmed_position};
@@ -18,11 +18,11 @@ use crate::statefile::FeedState;
 
 /// One line of the report.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct RebuildOutcome {
     pub upstream: TopicName,
     pub downstream: TopicName,
     pub partition: Option<u32>,
-    pub kind: Kind,
+    pub kind: RebuildResult,
     /// The destination's end offset, if known.
     pub end: Option<u64>,
     /// Saved position, if there is one.
@@ -49,7 +49,7 @@ pub(crate) struct Outcome {
 
 /// The result for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RebuildResult {
     /// The position was found and differs from the saved one.
     Found,
     /// The position was found and equals the saved one.
@@ -62,21 +62,21 @@ pub(crate) enum Kind {
     Refused,
 }
 
-impl Kind {
+impl RebuildResult {
     fn as_str(self) -> &'static str {
         match self {
-            Kind::Found => "found",
-            Kind::Unchanged => "unchanged",
-            Kind::Accepted => "accepted",
-            Kind::Empty => "empty",
-            Kind::Refused => "refused",
+            RebuildResult::Found => "found",
+            RebuildResult::Unchanged => "unchanged",
+            RebuildResult::Accepted => "accepted",
+            RebuildResult::Empty => "empty",
+            RebuildResult::Refused => "refused",
         }
     }
 }
 
 /// `--accept-tail auto`: accepts the offset up to which both sides agree, if there is one.
-pub(crate) fn accept_agreed(looked: &mut Looked) {
-    if let Answer::Searched(searched) = &mut looked.answer {
+pub(crate) fn accept_agreed(looked: &mut PartitionLookup) {
+    if let LookupAnswer::Searched(searched) = &mut looked.answer {
         searched.accept_agreed();
     }
 }
@@ -90,19 +90,19 @@ impl Searched {
     }
 }
 
-impl Outcome {
+impl RebuildOutcome {
     /// `saved`: the newest entry of that partition. `now`: microseconds since the Unix epoch.
     pub(crate) fn of(
-        looked: Looked,
+        looked: PartitionLookup,
         topic: &TopicPlan,
         saved: Option<&FeedState>,
         now: u64,
-    ) -> Outcome {
-        let mut outcome = Outcome {
+    ) -> RebuildOutcome {
+        let mut outcome = RebuildOutcome {
             upstream: topic.upstream.clone(),
             downstream: topic.downstream.clone(),
             partition: looked.partition,
-            kind: Kind::Refused,
+            kind: RebuildResult::Refused,
             end: None,
             saved: saved.map(|saved| saved.position),
             entry: None,
@@ -117,21 +117,21 @@ impl Outcome {
             agreed: None,
         };
         match looked.answer {
-            Answer::Missing(why, to_do) => {
+            LookupAnswer::Missing(why, to_do) => {
                 outcome.detail = why;
                 outcome.advice = to_do.to_owned();
             }
-            Answer::Absent(old) => {
-                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+            LookupAnswer::Absent(old) => {
+                (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
                 outcome.detail = "the destination no longer has it: the next start creates it, \
                                   and copies all that upstream has"
                     .to_owned();
             }
-            Answer::Deleted(old) => {
-                (outcome.kind, outcome.replaced) = (Kind::Empty, Some(*old));
+            LookupAnswer::Deleted(old) => {
+                (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
                 outcome.detail = "upstream no longer has it: its position is forgotten".to_owned();
             }
-            Answer::Searched(mut searched) => match searched.reversed.take() {
+            LookupAnswer::Searched(mut searched) => match searched.reversed.take() {
                 Some((old, turned)) => outcome.turn_around(*searched, (old, turned), saved, now),
                 None => outcome.judge(&searched, saved, now),
             },
@@ -156,8 +156,8 @@ impl Outcome {
             searched.accept_agreed();
         }
         self.judge(&searched, Some(&turned), now);
-        if self.kind == Kind::Unchanged {
-            self.kind = Kind::Found;
+        if self.kind == RebuildResult::Unchanged {
+            self.kind = RebuildResult::Found;
             self.entry = Some(searched.identity.next_epoch(Some(&turned)));
         }
         if let Some(FeedState { gaps, counters, position, .. }) = &mut self.entry {
@@ -214,7 +214,11 @@ impl Outcome {
                     return self.offer_copy(identity, saved);
                 }
                 self.entry = found(identity, saved, end, place, last);
-                self.kind = if self.entry.is_some() { Kind::Found } else { Kind::Unchanged };
+                self.kind = if self.entry.is_some() {
+                    RebuildResult::Found
+                } else {
+                    RebuildResult::Unchanged
+                };
                 self.detail = thin(place, tail);
             }
             Verdict::Accepted { end, position, agreed } => {
@@ -223,7 +227,7 @@ impl Outcome {
             Verdict::Refused(Refusal::Nowhere { end, tail: 0, upstream_end, .. })
                 if trimmed_position(own, (end, upstream_end), evidence).is_some() =>
             {
-                (self.end, self.kind) = (Some(end), Kind::Unchanged);
+                (self.end, self.kind) = (Some(end), RebuildResult::Unchanged);
                 self.detail =
                     "retention has emptied the destination; its end is the saved one".into();
             }
@@ -261,7 +265,7 @@ impl Outcome {
             self.unshared = (common_end < end).then_some(common_end..end);
         }
         entry.last = *before;
-        (self.end, self.kind) = (Some(end), Kind::Accepted);
+        (self.end, self.kind) = (Some(end), RebuildResult::Accepted);
         (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
         let lost = lost(identity, saved, end, agreed).map(|lost| describe_lost(&lost, position));
         let compared = match saved {
@@ -312,14 +316,14 @@ impl Outcome {
                 .to_owned();
             return;
         }
-        self.kind = Kind::Empty;
+        self.kind = RebuildResult::Empty;
         self.detail =
             "nothing was copied yet: a start begins where the configuration says".to_owned();
     }
 
     /// Whether this outcome makes the command report a problem.
     pub(crate) fn is_refused(&self) -> bool {
-        self.kind == Kind::Refused
+        self.kind == RebuildResult::Refused
     }
 
     /// Whether the saved state changes.
@@ -352,7 +356,7 @@ impl Outcome {
 
     /// The next upstream offset to copy, where that is known now.
     fn position(&self) -> Option<u64> {
-        let confirmed = self.saved.filter(|_| self.kind == Kind::Unchanged);
+        let confirmed = self.saved.filter(|_| self.kind == RebuildResult::Unchanged);
         self.entry.as_ref().map(|entry| entry.position).or(confirmed)
     }
 
@@ -402,9 +406,9 @@ impl Outcome {
 }
 
 /// Renders the outcomes as a table, followed by their details.
-pub(crate) fn text(outcomes: &[Outcome]) -> String {
+pub(crate) fn text(outcomes: &[RebuildOutcome]) -> String {
     let head = ["partition", "end", "saved", "position", "delta", "compared", "result", "topic"];
-    let rows: Vec<_> = outcomes.iter().map(Outcome::row).collect();
+    let rows: Vec<_> = outcomes.iter().map(RebuildOutcome::row).collect();
     let mut text = table(&head, &rows);
     for outcome in outcomes.iter().filter(|outcome| !outcome.detail.is_empty()) {
         text.push_str(&format!("{}: {}\n", outcome.name(), outcome.detail));
@@ -417,7 +421,7 @@ pub(crate) fn text(outcomes: &[Outcome]) -> String {
 
 /// Suggests one command for all partitions of a topic that have an agreed offset. Guesses are left
 /// out, because an operator has to verify them.
-fn together(outcomes: &[Outcome]) -> String {
+fn together(outcomes: &[RebuildOutcome]) -> String {
     let mut topics: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for outcome in outcomes {
         if let (Some(partition), Some(place)) = (outcome.partition, outcome.agreed) {

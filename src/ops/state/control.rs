@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use super::forget::Selection;
+use super::forget::EntrySelection;
 use crate::config::{Config, InitialOffset};
 use crate::control::control_file;
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::statefile::StateFiles;
 use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
@@ -18,7 +18,7 @@ pub(crate) fn current(files: &StateFiles, source: &str) -> ControlState {
 }
 
 /// The starts and stops that a reset of `selection` keeps.
-pub(crate) fn without(mut state: ControlState, selection: Selection<'_>) -> ControlState {
+pub(crate) fn without(mut state: ControlState, selection: EntrySelection<'_>) -> ControlState {
     let covers = |partition| selection.partition.is_none() || selection.partition == partition;
     state.stops.retain(|((up, _), partition), _| !(selection.names(up) && covers(*partition)));
     state.starts.retain(|(upstream, _), start| match selection.partition {
@@ -56,7 +56,7 @@ pub(crate) fn remember(
     plan: &Config,
     files: &StateFiles,
     source: &str,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let state = remembering(files.control(source), plan, files, source);
     write(dir, files, source, &state).map_err(|message| (Exit::State, message))
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use super::saved::{SavedState, has_files};
-use super::shared_source::SharedSource;
+use super::shared_source::EtcdSource;
 use super::{check_source, load, set_aside};
 use crate::batch::SourceKey;
 use crate::config::Config;
@@ -21,7 +21,7 @@ use crate::control::group::{home, marker};
 use crate::control::{control_file, held_topics, import};
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Hold, Key, Record, record};
-use crate::ops::exit::{Exit, Failure, Stop};
+use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::ops::operator::Operator;
 use crate::ops::statedir::StateDir;
 use crate::shard::driver::clock::wall;
@@ -34,12 +34,12 @@ pub(crate) fn export(
     config_file: &Path,
     only: Option<&str>,
     operator: &dyn Operator,
-) -> Result<Vec<String>, Stop> {
+) -> Result<Vec<String>, CommandError> {
     let config = load(config_file)?;
     if config.coordination.is_none() {
         let why = "the configuration has no [coordination]; expected the table of the group that \
                    has the state";
-        return Err(Stop::Other(Exit::Usage, why.to_owned()));
+        return Err(CommandError::Other(Exit::Usage, why.to_owned()));
     }
     let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
     let dir = StateDir::open(&config.daemon.state_dir)?;
@@ -50,7 +50,7 @@ pub(crate) fn export(
     let export = Export { config: &config, dir: dir.path(), local, faults };
     let mut keys = Vec::new();
     for key in saved.elsewhere.keys().filter(is_wanted) {
-        let Some(source) = SharedSource::connect(&config, key)? else { continue };
+        let Some(source) = EtcdSource::connect(&config, key)? else { continue };
         // With neither, an earlier export has ended, although members may still offer the source.
         if source.view.headers.contains_key(key) || export.is_cache(key)? {
             export.remaining(&source)?;
@@ -65,7 +65,7 @@ pub(crate) fn export(
         operator.confirm(&question, &keys)?;
     }
     for key in &keys {
-        SharedSource::connect(&config, key)?.map(|it| export.perform(it)).transpose()?;
+        EtcdSource::connect(&config, key)?.map(|it| export.perform(it)).transpose()?;
         operator.inform(&format!("{key}: the state is now in {}", dir.path().display()));
     }
     Ok(keys)
@@ -80,12 +80,12 @@ struct Export<'a> {
 }
 
 impl Export<'_> {
-    fn is_cache(&self, source: &str) -> Result<bool, Failure> {
+    fn is_cache(&self, source: &str) -> Result<bool, CommandFailure> {
         marker::exists(self.dir, source).map_err(|error| self.failed(&error))
     }
 
     /// What is yet to be written to `state_dir`. `None` if the files are complete.
-    fn remaining(&self, source: &SharedSource<'_>) -> Result<Option<Record>, Failure> {
+    fn remaining(&self, source: &EtcdSource<'_>) -> Result<Option<Record>, CommandFailure> {
         let key = &source.key;
         let all = record::join(key, source.view.records_of(key)).map_err(|why| {
             (Exit::State, format!("{why}; run `tidegate state rebuild` or `tidegate state reset`"))
@@ -103,7 +103,7 @@ impl Export<'_> {
         all.map(Some)
     }
 
-    fn perform(&self, mut source: SharedSource<'_>) -> Result<(), Stop> {
+    fn perform(&self, mut source: EtcdSource<'_>) -> Result<(), CommandError> {
         let key = source.key.clone();
         source.lock_with("state export", |source| {
             // The source may never have run in this directory.
@@ -151,7 +151,7 @@ impl Export<'_> {
         if is_cut_over { markers.set_cut_over(source, header.failback.as_ref()) } else { Ok(()) }
     }
 
-    fn failed(&self, error: &io::Error) -> Failure {
+    fn failed(&self, error: &io::Error) -> CommandFailure {
         let what = format!("writing to {:?} failed: {error}", self.dir);
         (Exit::State, format!("{what}; run the same command again"))
     }

@@ -16,7 +16,7 @@ use crate::statefile::{FeedState, SourceState, StateFiles};
 
 /// The entries to remove.
 #[derive(Clone, Copy, Debug)]
-pub struct Selection<'a> {
+pub struct EntrySelection<'a> {
     /// Upstream topic as `stream/topic`.
     pub topic: &'a str,
     /// Only this partition.
@@ -25,7 +25,7 @@ pub struct Selection<'a> {
 
 /// A removed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Removed {
+pub struct RemovedEntry {
     /// File that holds it.
     pub file: String,
     /// Upstream topic.
@@ -44,10 +44,10 @@ pub struct Rewrite {
     /// Files that change.
     pub states: Vec<SourceState>,
     /// The removed entries, in file order.
-    pub removed: Vec<Removed>,
+    pub removed: Vec<RemovedEntry>,
 }
 
-impl Selection<'_> {
+impl EntrySelection<'_> {
     /// The selection's name in messages.
     pub fn text(&self) -> String {
         match self.partition {
@@ -68,7 +68,11 @@ impl Selection<'_> {
 }
 
 /// Plans the rewrite of one source's files, saved at `now`. Fails if a file is unreadable.
-pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<Rewrite, String> {
+pub fn plan(
+    files: &[FoundFile],
+    selection: EntrySelection<'_>,
+    now: u64,
+) -> Result<Rewrite, String> {
     let mut rewrite = Rewrite::default();
     for file in files {
         let state = file.state.as_ref().map_err(|error| {
@@ -79,7 +83,7 @@ pub fn plan(files: &[FoundFile], selection: Selection<'_>, now: u64) -> Result<R
         if gone.is_empty() {
             continue;
         }
-        rewrite.removed.extend(gone.into_iter().map(|feed| Removed {
+        rewrite.removed.extend(gone.into_iter().map(|feed| RemovedEntry {
             file: file.file.clone(),
             upstream: feed.upstream,
             downstream: feed.downstream,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::config::Config;
 use crate::control::source_lock::{self, SourceLock};
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::running_source::{ConnectToDaemon, RunningSource};
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::ops::text;
@@ -28,7 +28,7 @@ impl<'a> LocalSource<'a> {
         config: &'a Config,
         key: &'a str,
         connect: ConnectToDaemon<'_>,
-    ) -> Result<LocalSource<'a>, Failure> {
+    ) -> Result<LocalSource<'a>, CommandFailure> {
         let dir = &*config.daemon.state_dir;
         let file = source_lock::path(dir, key);
         let busy =
@@ -43,7 +43,7 @@ impl<'a> LocalSource<'a> {
             }
             Err(error) => return Err((Exit::State, error.to_string())),
         };
-        let refused = |(_, why): Failure| {
+        let refused = |(_, why): CommandFailure| {
             (Exit::State, format!("{held}. The command cannot work beside that process: {why}"))
         };
         let daemon = connect().map_err(refused)?;

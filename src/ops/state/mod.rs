@@ -20,7 +20,7 @@ use std::io;
 use std::path::Path;
 
 use self::saved::SavedState;
-use super::exit::{Exit, Stop};
+use super::exit::{CommandError, Exit};
 use crate::config::Config;
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files;
@@ -29,12 +29,16 @@ use crate::statefile::inspect::FoundFile;
 /// A key of etcd or a file, and the file that now has its content.
 pub(crate) type SetAside = Vec<(String, String)>;
 
-pub(crate) fn load(path: &Path) -> Result<Config, Stop> {
-    Config::load_without_credentials(path).map_err(Stop::Config)
+pub(crate) fn load(path: &Path) -> Result<Config, CommandError> {
+    Config::load_without_credentials(path).map_err(CommandError::Config)
 }
 
 /// Checks that the source exists in the configuration or has state.
-pub(crate) fn check_source(plan: &Config, saved: &SavedState, source: &str) -> Result<(), Stop> {
+pub(crate) fn check_source(
+    plan: &Config,
+    saved: &SavedState,
+    source: &str,
+) -> Result<(), CommandError> {
     let mut known: Vec<&str> = plan.sources().map(|(key, _)| &**key).collect();
     known.extend(saved.files.iter().map(|file| &*file.source).chain(saved.files.controlled()));
     known.extend(saved.elsewhere.keys().map(|key| &**key));
@@ -44,7 +48,7 @@ pub(crate) fn check_source(plan: &Config, saved: &SavedState, source: &str) -> R
         return Ok(());
     }
     let message = format!("there is no source {source:?}; expected one of {}", known.join(", "));
-    Err(Stop::Other(Exit::Usage, message))
+    Err(CommandError::Other(Exit::Usage, message))
 }
 
 /// Renames the files so that the daemon ignores them.

@@ -9,19 +9,19 @@ use std::path::Path;
 
 use super::SetAside;
 use super::control::remembering;
-use super::shared_source::SharedSource;
+use super::shared_source::EtcdSource;
 use crate::config::Config;
 use crate::control::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
-use crate::ops::exit::{Exit, Stop};
+use crate::ops::exit::{CommandError, Exit};
 use crate::shard::driver::clock::wall;
 use crate::statefile::control::{self, ControlState};
 use crate::statefile::inspect::file_name;
 use crate::statefile::{FeedState, StateFile};
 
 /// See [`super::control::remember`].
-pub(crate) fn remember(plan: &Config, source: &mut SharedSource<'_>) -> Result<(), Stop> {
+pub(crate) fn remember(plan: &Config, source: &mut EtcdSource<'_>) -> Result<(), CommandError> {
     let key = source.key.clone();
     let state = remembering(ControlState::default(), plan, &source.files(), &key);
     let old = source.view.records_of(&key).map(|(unit, _)| unit).filter(|unit| {
@@ -41,10 +41,10 @@ pub(crate) fn remember(plan: &Config, source: &mut SharedSource<'_>) -> Result<(
 /// Writes the rebuilt entries, and removes the records of `removed` and those that cannot be read.
 pub(crate) fn rebuild<'e>(
     dir: &Path,
-    source: &mut SharedSource<'_>,
+    source: &mut EtcdSource<'_>,
     entries: impl Iterator<Item = &'e FeedState>,
     removed: impl Iterator<Item = &'e FeedState>,
-) -> Result<SetAside, Stop> {
+) -> Result<SetAside, CommandError> {
     let records = source.view.records_of(&source.key);
     let broken = records.filter(|(unit, bytes)| Record::read(unit, bytes).is_err());
     let broken: Vec<Unit> = broken.map(|(unit, _)| unit.clone()).collect();
@@ -70,9 +70,9 @@ pub(crate) fn rebuild<'e>(
 /// as they are.
 pub(crate) fn keep_copy(
     dir: &Path,
-    source: &SharedSource<'_>,
+    source: &EtcdSource<'_>,
     units: &[Unit],
-) -> Result<SetAside, Stop> {
+) -> Result<SetAside, CommandError> {
     let key = &source.key;
     let records = source.view.records_of(key).filter(|(unit, _)| units.binary_search(unit).is_ok());
     let (readable, broken): (Vec<_>, Vec<_>) =
@@ -94,7 +94,7 @@ pub(crate) fn keep_copy(
             Ok(()) => Ok((from, to.display().to_string())),
             Err(error) => {
                 let why = format!("copying {from} to {to:?} failed: {error}; nothing was changed");
-                Err(Stop::Other(Exit::State, why))
+                Err(CommandError::Other(Exit::State, why))
             }
         }
     };

@@ -6,17 +6,17 @@
 
 use std::path::Path;
 
-use super::forget::{self, Removed, Selection};
+use super::forget::{self, EntrySelection, RemovedEntry};
 use super::local_source::LocalSource;
 use super::records::{keep_copy, remember};
 use super::saved::SavedState;
-use super::shared_source::SharedSource;
+use super::shared_source::EtcdSource;
 use super::{SetAside, check_source, control, load, set_aside, store};
 use crate::batch::Direction;
 use crate::config::Config;
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Key, Unit};
-use crate::ops::exit::{Exit, Stop};
+use crate::ops::exit::{CommandError, Exit};
 use crate::ops::operator::Operator;
 use crate::ops::running_source::ConnectToDaemon;
 use crate::ops::statedir;
@@ -32,7 +32,7 @@ pub(crate) struct ResetRequest<'a> {
     pub config: &'a Path,
     pub source: String,
     /// `None` for the whole source.
-    pub selection: Option<Selection<'a>>,
+    pub selection: Option<EntrySelection<'a>>,
     pub operator: &'a dyn Operator,
     pub connect: ConnectToDaemon<'a>,
 }
@@ -44,17 +44,17 @@ pub(crate) enum ResetOutcome<'a> {
     /// The whole source was reset. `next_start` says where it will begin.
     Source { aside: SetAside, next_start: &'static str },
     /// One topic or partition was reset.
-    Part { selection: Selection<'a>, removed: Vec<Removed> },
+    Part { selection: EntrySelection<'a>, removed: Vec<RemovedEntry> },
 }
 
-pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Stop> {
+pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, CommandError> {
     let mut plan = load(args.config)?;
     let written = match args.selection {
         Some(_) => None,
         None => store::written_direction(args.config, &plan, &args.source)?,
     };
     written.iter().for_each(|direction| plan.set_direction(&args.source, direction));
-    if let Some(source) = SharedSource::open(&plan, &args.source)? {
+    if let Some(source) = EtcdSource::open(&plan, &args.source)? {
         return reset_shared(args, &plan, source, written);
     }
     let local = LocalSource::lock(&plan, &args.source, args.connect)?;
@@ -78,11 +78,11 @@ pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Sto
     control::remember(dir, &plan, &files, &args.source)?;
     let moved = set_aside(&files).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
-        Stop::Other(Exit::State, message)
+        CommandError::Other(Exit::State, message)
     })?;
     let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
     control::write(dir, &files, &args.source, &kept)
-        .map_err(|message| Stop::Other(Exit::State, message))?;
+        .map_err(|message| CommandError::Other(Exit::State, message))?;
     if moved.is_empty() && !has_control {
         return Ok(ResetOutcome::NothingSaved);
     }
@@ -90,11 +90,14 @@ pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Sto
 }
 
 /// Keeps the next start from taking the position in `import_state` for the one that is reset.
-fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), Stop> {
+fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError> {
     let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
     let Some(path) = plan.imports.get(source) else { return Ok(()) };
     let marker = crate::control::import::mark(dir, source).map_err(|error| {
-        Stop::Other(Exit::State, format!("writing to {dir:?} failed: {error}; nothing was reset"))
+        CommandError::Other(
+            Exit::State,
+            format!("writing to {dir:?} failed: {error}; nothing was reset"),
+        )
     })?;
     args.operator
         .inform(&format!("{source}: {path:?} is not imported unless {marker:?} is removed"));
@@ -127,14 +130,14 @@ fn reset_some<'a>(
     plan: &Config,
     dir: &Path,
     files: &StateFiles,
-    selection: Selection<'a>,
-) -> Result<ResetOutcome<'a>, Stop> {
-    let state_stop = |message| Stop::Other(Exit::State, message);
+    selection: EntrySelection<'a>,
+) -> Result<ResetOutcome<'a>, CommandError> {
+    let state_stop = |message| CommandError::Other(Exit::State, message);
     let rewrite = forget::plan(files, selection, wall().0).map_err(state_stop)?;
     let before = control::current(files, &args.source);
     let kept = control::without(before.clone(), selection);
     if rewrite.removed.is_empty() && kept == before {
-        return Err(Stop::Other(Exit::Usage, nothing_matches(args, files, selection)));
+        return Err(CommandError::Other(Exit::Usage, nothing_matches(args, files, selection)));
     }
     let lines: Vec<String> = rewrite.removed.iter().map(removed_text).collect();
     let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
@@ -150,7 +153,7 @@ fn reset_some<'a>(
 fn nothing_matches(
     args: &ResetRequest<'_>,
     files: &[FoundFile],
-    selection: Selection<'_>,
+    selection: EntrySelection<'_>,
 ) -> String {
     let merged = merge(files);
     let feeds = merged.sources.iter().flat_map(|source| &source.feeds);
@@ -169,8 +172,8 @@ fn nothing_matches(
     )
 }
 
-pub(crate) fn removed_text(removed: &Removed) -> String {
-    let Removed { file, upstream, partition, position, .. } = removed;
+pub(crate) fn removed_text(removed: &RemovedEntry) -> String {
+    let RemovedEntry { file, upstream, partition, position, .. } = removed;
     format!("{upstream} partition {partition}, position {position}, from {file}")
 }
 
@@ -178,9 +181,9 @@ pub(crate) fn removed_text(removed: &Removed) -> String {
 fn reset_shared<'a>(
     args: &ResetRequest<'a>,
     plan: &Config,
-    mut source: SharedSource<'_>,
+    mut source: EtcdSource<'_>,
     direction: Option<Direction>,
-) -> Result<ResetOutcome<'a>, Stop> {
+) -> Result<ResetOutcome<'a>, CommandError> {
     let dir = &plan.daemon.state_dir;
     statedir::check_directory(dir)?;
     statedir::probe_writable(dir)?;
@@ -208,13 +211,16 @@ fn reset_shared<'a>(
 fn reset_some_shared<'a>(
     args: &ResetRequest<'a>,
     plan: &Config,
-    mut source: SharedSource<'_>,
-    selection: Selection<'a>,
-) -> Result<ResetOutcome<'a>, Stop> {
+    mut source: EtcdSource<'_>,
+    selection: EntrySelection<'a>,
+) -> Result<ResetOutcome<'a>, CommandError> {
     source.require_complete()?;
     let units = selected(&source, selection);
     if units.iter().all(|unit| unit.partition.is_none() && selection.partition.is_some()) {
-        return Err(Stop::Other(Exit::Usage, nothing_matches(args, &source.files(), selection)));
+        return Err(CommandError::Other(
+            Exit::Usage,
+            nothing_matches(args, &source.files(), selection),
+        ));
     }
     let keys: Vec<String> = units.into_iter().map(|it| source.name(&Key::State(it))).collect();
     let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
@@ -235,7 +241,7 @@ fn reset_some_shared<'a>(
 }
 
 /// The record of a topic goes with that of any partition, because it holds the topic's start.
-fn selected(source: &SharedSource<'_>, selection: Selection<'_>) -> Vec<Unit> {
+fn selected(source: &EtcdSource<'_>, selection: EntrySelection<'_>) -> Vec<Unit> {
     let covers = |unit: &&Unit| {
         unit.topic.as_ref().is_some_and(|(upstream, _)| selection.names(upstream))
             && selection.partition.zip(unit.partition).is_none_or(|(wanted, id)| wanted == id)
@@ -243,7 +249,7 @@ fn selected(source: &SharedSource<'_>, selection: Selection<'_>) -> Vec<Unit> {
     source.view.records_of(&source.key).map(|(unit, _)| unit).filter(covers).cloned().collect()
 }
 
-fn delete(source: &mut SharedSource<'_>, units: Vec<Unit>) -> Result<(), Stop> {
+fn delete(source: &mut EtcdSource<'_>, units: Vec<Unit>) -> Result<(), CommandError> {
     source.write(units.into_iter().map(|unit| Write::Delete(Key::State(unit))).collect())?;
     Ok(source.complete()?)
 }

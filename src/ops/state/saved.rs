@@ -8,7 +8,7 @@ use crate::config::{Config, ConfigErrors, CoordinationPlan};
 use crate::control::group::marker;
 use crate::control::held_topics;
 use crate::coordination::{Key, Record, View, record};
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::statedir::{self, StateDirError};
 use crate::statefile::StateFiles;
 use crate::statefile::format::FormatError;
@@ -20,7 +20,7 @@ pub(crate) enum Location {
     StateDir,
     Etcd,
     /// It cannot be read from etcd. The files in `state_dir` are at best an outdated part of it.
-    Unavailable(Failure),
+    Unavailable(CommandFailure),
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl SavedState {
     }
 
     /// Fails if [`SavedState::files`] do not have the state of the source.
-    pub fn require(&self, source: &str) -> Result<(), Failure> {
+    pub fn require(&self, source: &str) -> Result<(), CommandFailure> {
         match self.elsewhere.get(source) {
             Some(Location::Unavailable(failure)) => Err(failure.clone()),
             _ => Ok(()),
@@ -179,7 +179,7 @@ pub(crate) fn locate(
     }
 }
 
-pub(crate) fn unreachable(source: &str, why: &str) -> Failure {
+pub(crate) fn unreachable(source: &str, why: &str) -> CommandFailure {
     (Exit::Peer, format!("the state of source {source:?} cannot be read from etcd: {why}"))
 }
 

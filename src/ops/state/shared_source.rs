@@ -14,7 +14,7 @@ use crate::control::group::home;
 use crate::control::held_topics;
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use crate::coordination::{Header, Hold, Key, View};
-use crate::ops::exit::{Exit, Failure};
+use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::StateFiles;
@@ -27,7 +27,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
 /// How often a write of the header is tried while members change it.
 const MAX_ATTEMPTS: usize = 20;
 
-pub(crate) struct SharedSource<'a> {
+pub(crate) struct EtcdSource<'a> {
     config: &'a Config,
     plan: &'a CoordinationPlan,
     client: EtcdClient,
@@ -40,9 +40,9 @@ pub(crate) struct SharedSource<'a> {
     is_header_provisional: bool,
 }
 
-impl<'a> SharedSource<'a> {
+impl<'a> EtcdSource<'a> {
     /// `None` if the source cannot have state in etcd.
-    pub fn connect(config: &'a Config, source: &str) -> Result<Option<Self>, Failure> {
+    pub fn connect(config: &'a Config, source: &str) -> Result<Option<Self>, CommandFailure> {
         let plan = config.coordination.as_ref();
         let Some(plan) = plan.filter(|_| !saved::is_always_local(config, source)) else {
             return Ok(None);
@@ -51,12 +51,12 @@ impl<'a> SharedSource<'a> {
         let client = EtcdClient::connect(plan).map_err(unreachable)?;
         let (key, view) = (source.into(), client.read().map_err(unreachable)?);
         let (lock, is_header_provisional) = (None, false);
-        Ok(Some(SharedSource { config, plan, client, key, view, lock, is_header_provisional }))
+        Ok(Some(EtcdSource { config, plan, client, key, view, lock, is_header_provisional }))
     }
 
     /// `None` if the state is in `state_dir`.
-    pub fn open(config: &'a Config, source: &str) -> Result<Option<Self>, Failure> {
-        let shared = SharedSource::connect(config, source)?;
+    pub fn open(config: &'a Config, source: &str) -> Result<Option<Self>, CommandFailure> {
+        let shared = EtcdSource::connect(config, source)?;
         let local = match shared {
             Some(_) => saved::local_files(config),
             None => Ok(StateFiles::default()),
@@ -70,7 +70,7 @@ impl<'a> SharedSource<'a> {
     }
 
     /// Fails if etcd does not have the whole state.
-    pub fn require_complete(&self) -> Result<(), Failure> {
+    pub fn require_complete(&self) -> Result<(), CommandFailure> {
         match locate(self.config, Some(&self.view), &StateFiles::default(), &self.key) {
             Location::Etcd => Ok(()),
             Location::Unavailable(failure) => Err(failure),
@@ -94,21 +94,21 @@ impl<'a> SharedSource<'a> {
         key_name(self.plan, key)
     }
 
-    pub fn refresh(&mut self) -> Result<(), Failure> {
+    pub fn refresh(&mut self) -> Result<(), CommandFailure> {
         self.view = self.client.read().map_err(|why| saved::unreachable(&self.key, &why))?;
         Ok(())
     }
 
     /// Takes the lock for an edit, and returns when the view has the last positions. A header that
     /// is missing is created as that of a move, so that no member starts on the remains.
-    pub fn lock(&mut self, command: &str) -> Result<(), Failure> {
+    pub fn lock(&mut self, command: &str) -> Result<(), CommandFailure> {
         self.lock_with(command, |this| match this.header() {
             Some(header) => Ok(header.clone()),
             None => this.new_header(command),
         })
     }
 
-    fn new_header(&self, command: &str) -> Result<Header, Failure> {
+    fn new_header(&self, command: &str) -> Result<Header, CommandFailure> {
         let (dir, faults) = (&self.config.daemon.state_dir, FileFaults::default());
         let markers = Pauses::new(dir, &faults);
         let failed = |error| (Exit::State, format!("a marker in {}: {error}", dir.display()));
@@ -137,12 +137,12 @@ impl<'a> SharedSource<'a> {
         format!("tidegate {command} at {}", home(&self.config.daemon.state_dir))
     }
 
-    /// Like [`SharedSource::lock`], with the header that `header` makes of the current keys.
+    /// Like [`EtcdSource::lock`], with the header that `header` makes of the current keys.
     pub fn lock_with(
         &mut self,
         command: &str,
-        header: impl Fn(&Self) -> Result<Header, Failure>,
-    ) -> Result<(), Failure> {
+        header: impl Fn(&Self) -> Result<Header, CommandFailure>,
+    ) -> Result<(), CommandFailure> {
         if self.lock.is_some() {
             return Ok(());
         }
@@ -180,7 +180,7 @@ impl<'a> SharedSource<'a> {
         &mut self,
         limit: Duration,
         awaited: impl Fn(&Self) -> Option<String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let (started, mut is_reported) = (Instant::now(), false);
         loop {
             self.refresh()?;
@@ -198,7 +198,7 @@ impl<'a> SharedSource<'a> {
     }
 
     /// Writes records, in as many transactions as they need.
-    pub fn write(&mut self, writes: Vec<Write>) -> Result<(), Failure> {
+    pub fn write(&mut self, writes: Vec<Write>) -> Result<(), CommandFailure> {
         self.is_header_provisional = false;
         for writes in batches(writes) {
             if !self.commit(Txn { conditions: Vec::new(), writes })? {
@@ -209,7 +209,10 @@ impl<'a> SharedSource<'a> {
     }
 
     /// Replaces the header, or deletes it. A member may change its hold at any time.
-    pub fn set_header(&mut self, change: impl Fn(Header) -> Option<Header>) -> Result<(), Failure> {
+    pub fn set_header(
+        &mut self,
+        change: impl Fn(Header) -> Option<Header>,
+    ) -> Result<(), CommandFailure> {
         self.is_header_provisional = false;
         for _ in 0..MAX_ATTEMPTS {
             self.refresh()?;
@@ -222,7 +225,7 @@ impl<'a> SharedSource<'a> {
     }
 
     /// Declares the state complete, and lets the members continue from it.
-    pub fn complete(&mut self) -> Result<(), Failure> {
+    pub fn complete(&mut self) -> Result<(), CommandFailure> {
         self.set_header(|header| Some(Header { moving: None, ..header }))?;
         self.unlock();
         Ok(())
@@ -248,19 +251,19 @@ impl<'a> SharedSource<'a> {
     }
 
     /// Returns whether the command still has the lock, and the other conditions hold.
-    fn commit(&self, mut txn: Txn) -> Result<bool, Failure> {
+    fn commit(&self, mut txn: Txn) -> Result<bool, CommandFailure> {
         let lock = self.lock.ok_or_else(|| self.refused(LOCK_LOST))?;
         txn.conditions.push((Key::Lock(self.key.clone()), lock));
         Ok(self.client.commit(txn).map_err(|why| self.refused(&why))?.is_some())
     }
 
-    fn refused(&self, why: &str) -> Failure {
+    fn refused(&self, why: &str) -> CommandFailure {
         let what = format!("writing the state of source {:?} to etcd failed", self.key);
         (Exit::Peer, format!("{what}: {why}; run the same command again"))
     }
 }
 
-impl Drop for SharedSource<'_> {
+impl Drop for EtcdSource<'_> {
     fn drop(&mut self) {
         self.unlock();
     }

@@ -3,26 +3,26 @@
 use std::path::Path;
 
 use super::local_source::LocalSource;
-use super::shared_source::SharedSource;
+use super::shared_source::EtcdSource;
 use crate::batch::{Direction, TopicName};
 use crate::config::{Config, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
 use crate::control::held_topics;
 use crate::coordination::{Header, Hold};
-use crate::ops::exit::{Exit, Failure, Stop};
+use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
 
 /// The command holds the source's lock there.
-pub(crate) enum Store<'a> {
+pub(crate) enum StateStore<'a> {
     Directory(Box<LocalSource<'a>>),
-    Etcd(Box<SharedSource<'a>>),
+    Etcd(Box<EtcdSource<'a>>),
 }
 
 /// Where a mirror stands between cutovers and failbacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct CutoverState {
     pub is_cut_over: bool,
     /// The direction that the last failback has saved.
     pub direction: Option<Direction>,
@@ -30,18 +30,22 @@ pub(crate) struct Standing {
     pub failback: Option<Direction>,
 }
 
-impl Standing {
+impl CutoverState {
     /// From `state_dir`, unless the source has a `header` in etcd. It needs no lock.
-    pub fn read(dir: &Path, key: &str, header: Option<&Header>) -> Result<Standing, Failure> {
+    pub fn read(
+        dir: &Path,
+        key: &str,
+        header: Option<&Header>,
+    ) -> Result<CutoverState, CommandFailure> {
         let faults = FileFaults::default();
         let markers = Pauses::new(dir, &faults);
         let is_marked = markers.is_cut_over(key).map_err(|error| failed(dir, &error))?;
         if let Some(Header { hold, direction, failback, .. }) = header.cloned() {
             let is_cut_over = matches!(hold, Hold::CutOver(at) if is_marked || at != home(dir));
-            return Ok(Standing { is_cut_over, direction, failback });
+            return Ok(CutoverState { is_cut_over, direction, failback });
         }
         let state = |why| (Exit::State, why);
-        Ok(Standing {
+        Ok(CutoverState {
             is_cut_over: is_marked,
             direction: direction::saved(dir, key).map_err(state)?,
             failback: direction::read(&markers.cutover_marker(key)).map_err(state)?,
@@ -50,7 +54,11 @@ impl Standing {
 }
 
 /// The topics that were cut over singly.
-pub(crate) fn held(dir: &Path, key: &str, header: Option<&Header>) -> Result<HeldTopics, Failure> {
+pub(crate) fn held(
+    dir: &Path,
+    key: &str,
+    header: Option<&Header>,
+) -> Result<HeldTopics, CommandFailure> {
     match header {
         Some(header) => Ok(header.topics.clone()),
         None => held_topics::read(dir, key).map_err(|why| (Exit::State, why)),
@@ -63,32 +71,32 @@ pub(crate) fn written_direction(
     file: &Path,
     plan: &Config,
     key: &str,
-) -> Result<Option<Direction>, Stop> {
-    let shared = SharedSource::open(plan, key)?;
-    let header = shared.as_ref().and_then(SharedSource::header);
-    let standing = Standing::read(&plan.daemon.state_dir, key, header)?;
+) -> Result<Option<Direction>, CommandError> {
+    let shared = EtcdSource::open(plan, key)?;
+    let header = shared.as_ref().and_then(EtcdSource::header);
+    let standing = CutoverState::read(&plan.daemon.state_dir, key, header)?;
     let Some(saved) = standing.direction.filter(|_| standing.is_cut_over) else { return Ok(None) };
     let written = Config::load_with(file, false, &|_, _| Ok(None)).ok();
     Ok(written.and_then(|it| it.direction(key)).filter(|it| it.from != saved.from))
 }
 
 /// Saves the result of [`written_direction`] in `state_dir`.
-pub(crate) fn set_direction(dir: &Path, key: &str, to: &Direction) -> Result<(), Failure> {
+pub(crate) fn set_direction(dir: &Path, key: &str, to: &Direction) -> Result<(), CommandFailure> {
     let saved = Pauses::new(dir, &FileFaults::default()).set_direction(key, to, true);
     saved.map_err(|error| failed(dir, &error))
 }
 
-impl Store<'_> {
+impl StateStore<'_> {
     pub fn header(&self) -> Option<&Header> {
-        let Store::Etcd(source) = self else { return None };
+        let StateStore::Etcd(source) = self else { return None };
         source.header()
     }
 
     /// The source stays cut over.
-    pub fn set_direction(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+    pub fn set_direction(&mut self, key: &str, to: &Direction) -> Result<(), CommandFailure> {
         match self {
-            Store::Directory(source) => set_direction(source.dir, key, to),
-            Store::Etcd(source) => {
+            StateStore::Directory(source) => set_direction(source.dir, key, to),
+            StateStore::Etcd(source) => {
                 source.set_header(|it| Some(Header { direction: Some(to.clone()), ..it }))
             }
         }
@@ -99,40 +107,44 @@ impl Store<'_> {
         &mut self,
         key: &str,
         is_released: impl Fn(&TopicName) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let old = match self {
             // The daemon does not run a source whose list cannot be read.
-            Store::Directory(source) => held(source.dir, key, None).unwrap_or_default(),
-            Store::Etcd(source) => source.header().map(|it| it.topics.clone()).unwrap_or_default(),
+            StateStore::Directory(source) => held(source.dir, key, None).unwrap_or_default(),
+            StateStore::Etcd(source) => {
+                source.header().map(|it| it.topics.clone()).unwrap_or_default()
+            }
         };
         let mut kept = old.clone();
         kept.0.retain(|name, _| !is_released(name));
         match self {
             _ if kept == old => Ok(()),
-            Store::Directory(source) => {
+            StateStore::Directory(source) => {
                 held_topics::write(source.dir, key, &kept).map_err(|why| failed(source.dir, &why))
             }
-            Store::Etcd(source) => {
+            StateStore::Etcd(source) => {
                 source.set_header(|it| Some(Header { topics: kept.clone(), ..it }))
             }
         }
     }
 
     /// Records the direction of a failback before any position has it.
-    pub fn begin_failback(&mut self, key: &str, to: &Direction) -> Result<(), Failure> {
+    pub fn begin_failback(&mut self, key: &str, to: &Direction) -> Result<(), CommandFailure> {
         match self {
-            Store::Directory(source) => with_markers(source, |it| it.set_cut_over(key, Some(to))),
-            Store::Etcd(source) => {
+            StateStore::Directory(source) => {
+                with_markers(source, |it| it.set_cut_over(key, Some(to)))
+            }
+            StateStore::Etcd(source) => {
                 source.set_header(|it| Some(Header { failback: Some(to.clone()), ..it }))
             }
         }
     }
 
     /// Ends the cutover and saves that direction, in one step. Returns without the lock.
-    pub fn finish_failback(self, key: &str) -> Result<(), Failure> {
+    pub fn finish_failback(self, key: &str) -> Result<(), CommandFailure> {
         match self {
-            Store::Directory(source) => with_markers(&source, |it| it.fail_back(key)),
-            Store::Etcd(mut source) => source.set_header(|mut header| {
+            StateStore::Directory(source) => with_markers(&source, |it| it.fail_back(key)),
+            StateStore::Etcd(mut source) => source.set_header(|mut header| {
                 let direction = header.failback.take().or(header.direction.take());
                 Some(Header { hold: Hold::None, direction, ..header })
             }),
@@ -143,11 +155,11 @@ impl Store<'_> {
 fn with_markers(
     source: &LocalSource<'_>,
     change: impl FnOnce(Pauses<'_>) -> std::io::Result<()>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let faults = FileFaults::from_env().map_err(|why| (Exit::Usage, why.to_string()))?;
     change(Pauses::new(source.dir, &faults)).map_err(|error| failed(source.dir, &error))
 }
 
-fn failed(dir: &Path, error: &std::io::Error) -> Failure {
+fn failed(dir: &Path, error: &std::io::Error) -> CommandFailure {
     (Exit::State, format!("a marker in {}: {error}; run the same command again", dir.display()))
 }

@@ -20,10 +20,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use serde::Serialize;
 
-use self::logs::{LogReader, Page, Pages};
-pub(super) use self::logs::{Logs, ReplyMemory};
-use super::difference::{Aligned, Difference, Field};
-use super::spans::{Sampler, Span};
+use self::logs::{CheckedReply, LogReader, ReplyPair};
+pub(super) use self::logs::{ComparedLogs, ReplyMemory};
+use super::difference::{Aligned, DifferingField, MessageDifference};
+use super::spans::{OffsetSpan, Sampler};
 use crate::admin_client::AdminError;
 use crate::iggy_wire::PollFrom;
 use crate::ingest::history::fingerprint;
@@ -35,7 +35,7 @@ const MAX_READ_AHEAD: usize = 16;
 
 /// What became of the upstream offsets of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Tally {
+pub(crate) struct MessageTally {
     /// Messages that were read on both sides and are equal.
     pub compared: u64,
     /// Their payloads and headers.
@@ -45,7 +45,7 @@ pub(crate) struct Tally {
     /// Removed by retention on either side.
     pub expired: u64,
     pub sampled_out: u64,
-    /// Below [`Options::from`].
+    /// Below [`CompareOptions::from`].
     pub before_since: u64,
     /// Below the offset map: before the start of the copy, or of a rebuilt position.
     pub before_start: u64,
@@ -53,8 +53,8 @@ pub(crate) struct Tally {
     pub left_out: u64,
 }
 
-impl AddAssign for Tally {
-    fn add_assign(&mut self, other: Tally) {
+impl AddAssign for MessageTally {
+    fn add_assign(&mut self, other: MessageTally) {
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
         add(&mut self.compared, other.compared);
         add(&mut self.compared_bytes, other.compared_bytes);
@@ -68,7 +68,7 @@ impl AddAssign for Tally {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Options {
+pub(super) struct CompareOptions {
     /// The first upstream offset to compare.
     pub from: u64,
     /// The share of the messages to compare, above 0 and at most 1.
@@ -85,7 +85,7 @@ pub(super) struct Options {
 
 /// Why a comparison ends early.
 enum ComparisonEnd {
-    Different(Difference),
+    Different(MessageDifference),
     Failed(AdminError),
 }
 
@@ -102,13 +102,13 @@ struct Lacking {
     copy: bool,
 }
 
-pub(super) struct Comparison<'a, L> {
-    logs: &'a Logs<'a, L>,
+pub(super) struct PartitionComparison<'a, L> {
+    logs: &'a ComparedLogs<'a, L>,
     entry: &'a FeedState,
-    options: Options,
+    options: CompareOptions,
     /// The spans after the current one, the next one last.
-    later: Vec<Span>,
-    span: Span,
+    later: Vec<OffsetSpan>,
+    span: OffsetSpan,
     sampler: Sampler,
     /// The next upstream offset to compare, and the end of its block.
     cursor: u64,
@@ -120,20 +120,24 @@ pub(super) struct Comparison<'a, L> {
     /// The end of each log when the comparison began.
     upstream_end: u64,
     destination_end: u64,
-    tally: Tally,
+    tally: MessageTally,
     /// The offsets that were reported as progress.
     reported: u64,
 }
 
-impl<'a, L: LogReader> Comparison<'a, L> {
+impl<'a, L: LogReader> PartitionComparison<'a, L> {
     /// `None` if the entry has no offset map.
-    pub fn new(logs: &'a Logs<'a, L>, entry: &'a FeedState, options: Options) -> Option<Self> {
-        let mut later = Span::all(entry);
+    pub fn new(
+        logs: &'a ComparedLogs<'a, L>,
+        entry: &'a FeedState,
+        options: CompareOptions,
+    ) -> Option<Self> {
+        let mut later = OffsetSpan::all(entry);
         later.reverse();
-        let wanted = |span: &Span| span.to.saturating_sub(span.from.max(options.from));
+        let wanted = |span: &OffsetSpan| span.to.saturating_sub(span.from.max(options.from));
         let sampler = Sampler::new(options.share, later.iter().map(wanted).sum(), options.seed);
         let span = later.pop()?;
-        Some(Comparison {
+        Some(PartitionComparison {
             logs,
             entry,
             options,
@@ -146,7 +150,7 @@ impl<'a, L: LogReader> Comparison<'a, L> {
             missed: None,
             upstream_end: 0,
             destination_end: 0,
-            tally: Tally::default(),
+            tally: MessageTally::default(),
             reported: 0,
         })
     }
@@ -156,7 +160,7 @@ impl<'a, L: LogReader> Comparison<'a, L> {
     pub async fn run(
         mut self,
         progress: &dyn Fn(u64),
-    ) -> Result<(Tally, Option<Difference>), AdminError> {
+    ) -> Result<(MessageTally, Option<MessageDifference>), AdminError> {
         let ended = self.compare(progress).await;
         self.report(progress);
         match ended {
@@ -167,7 +171,7 @@ impl<'a, L: LogReader> Comparison<'a, L> {
     }
 
     async fn compare(&mut self, progress: &dyn Fn(u64)) -> Result<(), ComparisonEnd> {
-        let Pages { originals, copies } = self.read_one(PollFrom::Last, PollFrom::Last).await?;
+        let ReplyPair { originals, copies } = self.read_one(PollFrom::Last, PollFrom::Last).await?;
         self.upstream_end = originals.end;
         self.destination_end = copies.end;
         self.tally.not_yet_copied = originals.end.saturating_sub(self.entry.position);
@@ -195,19 +199,19 @@ impl<'a, L: LogReader> Comparison<'a, L> {
         }
     }
 
-    async fn read_one(&self, original: PollFrom, copy: PollFrom) -> Result<Pages, AdminError> {
+    async fn read_one(&self, original: PollFrom, copy: PollFrom) -> Result<ReplyPair, AdminError> {
         self.logs.read([original, copy], 1, self.message_bytes).await
     }
 
     fn report(&mut self, progress: &dyn Fn(u64)) {
-        let Tally { compared, expired, sampled_out, before_since, .. } = self.tally;
+        let MessageTally { compared, expired, sampled_out, before_since, .. } = self.tally;
         let done = compared + expired + sampled_out + before_since;
         progress(done - std::mem::replace(&mut self.reported, done));
     }
 
-    fn differ_at_cursor(&self, field: Field, detail: String) -> ComparisonEnd {
+    fn differ_at_cursor(&self, field: DifferingField, detail: String) -> ComparisonEnd {
         let copy = self.span.downstream(self.cursor);
-        ComparisonEnd::Different(Difference::at(self.cursor, copy, field, detail))
+        ComparisonEnd::Different(MessageDifference::at(self.cursor, copy, field, detail))
     }
 
     fn begin_block(&mut self, from: u64) {
@@ -257,8 +261,12 @@ impl<'a, L: LogReader> Comparison<'a, L> {
     }
 
     /// Compares up to `most` messages at the cursor, and moves it past them.
-    fn compare_pages(&mut self, pages: Pages, most: u64) -> Result<Option<Lacking>, ComparisonEnd> {
-        let Pages { originals, copies } = pages;
+    fn compare_pages(
+        &mut self,
+        pages: ReplyPair,
+        most: u64,
+    ) -> Result<Option<Lacking>, ComparisonEnd> {
+        let ReplyPair { originals, copies } = pages;
         let up = originals.run_from(self.cursor);
         let down = copies.run_from(self.span.downstream(self.cursor));
         let count = up.min(down).min(most);
@@ -269,7 +277,10 @@ impl<'a, L: LogReader> Comparison<'a, L> {
             let both = saved.map(|last| last.fingerprint).zip(copies.message());
             if let Some((saved, copy)) = both.filter(|(saved, copy)| *saved != fingerprint(copy)) {
                 let why = format!("it has {}, and the last copy had {saved}", fingerprint(&copy));
-                return Err(ComparisonEnd::Different(Difference::foreign(copy.offset, &why)));
+                return Err(ComparisonEnd::Different(MessageDifference::foreign(
+                    copy.offset,
+                    &why,
+                )));
             }
             return Ok(Some(Lacking { original: up == 0, copy: down == 0 }));
         }
@@ -286,11 +297,12 @@ impl<'a, L: LogReader> Comparison<'a, L> {
 
     /// Reads where the logs begin, and passes over the messages that retention has removed.
     async fn explain(&mut self, lacking: Lacking) -> Result<(), ComparisonEnd> {
-        let Options { upstream_expires, destination_expires, .. } = self.options;
+        let CompareOptions { upstream_expires, destination_expires, .. } = self.options;
         let (span, cursor) = (self.span, self.cursor);
-        let Pages { originals, copies } = self.read_one(PollFrom::First, PollFrom::First).await?;
+        let ReplyPair { originals, copies } =
+            self.read_one(PollFrom::First, PollFrom::First).await?;
         // A log whose only message has expired cannot be told from an unused one.
-        let start = |page: &Page, end: u64, expires: bool| match (page.start(), end) {
+        let start = |page: &CheckedReply, end: u64, expires: bool| match (page.start(), end) {
             (0, 1) if expires => 1,
             (start, _) => start,
         };
@@ -318,28 +330,28 @@ impl<'a, L: LogReader> Comparison<'a, L> {
         } else if lacks_copy {
             let why = why_missing(span.downstream(cursor), down, self.destination_end);
             let detail = format!("the destination lacks the copy: {why}");
-            Err(self.differ_at_cursor(Field::MissingCopy, detail))
+            Err(self.differ_at_cursor(DifferingField::MissingCopy, detail))
         } else {
             let why = why_missing(cursor, up, self.upstream_end);
             let detail = format!("upstream lacks the message that was copied: {why}");
-            Err(self.differ_at_cursor(Field::MissingOriginal, detail))
+            Err(self.differ_at_cursor(DifferingField::MissingOriginal, detail))
         }
     }
 
     /// The offsets between the current span and the `next` must be unused or recorded as a gap.
-    fn check_boundary(&self, boundary: &Pages, next: Span) -> Result<(), ComparisonEnd> {
+    fn check_boundary(&self, boundary: &ReplyPair, next: OffsetSpan) -> Result<(), ComparisonEnd> {
         let original = boundary.originals.first();
         if let Some(at) = original.filter(|at| *at < next.from && !self.is_gap(*at)) {
             let detail = "the message was not copied, and no gap is recorded".to_owned();
-            let difference = Difference::at(at, 0, Field::MissingCopy, detail);
-            let difference = Difference { destination_offset: None, ..difference };
+            let difference = MessageDifference::at(at, 0, DifferingField::MissingCopy, detail);
+            let difference = MessageDifference { destination_offset: None, ..difference };
             return Err(ComparisonEnd::Different(difference));
         }
         let is_known = |at: &u64| self.entry.map().unshared().any(|only| only.contains(at));
         let skipped = boundary.copies.first().filter(|at| *at < next.downstream(next.from));
         if let Some(at) = skipped.filter(|at| !is_known(at)) {
             let why = "it lies among offsets that were skipped";
-            return Err(ComparisonEnd::Different(Difference::foreign(at, why)));
+            return Err(ComparisonEnd::Different(MessageDifference::foreign(at, why)));
         }
         Ok(())
     }
@@ -373,20 +385,23 @@ impl<'a, L: LogReader> Comparison<'a, L> {
         let upstream = above.and_then(|above| self.entry.map().upstream(end.saturating_add(above)));
         let Some(upstream) = upstream else { return Ok(()) };
         let last = self.destination_end - 1;
-        let Pages { originals, copies } =
+        let ReplyPair { originals, copies } =
             self.read_one(PollFrom::Offset(upstream), PollFrom::Offset(last)).await?;
         let Some(copy) = copies.message().filter(|copy| copy.offset == last) else { return Ok(()) };
         let why = match originals.message() {
             Some(original) if original.offset == upstream => {
-                Difference::between(&original, &copy).map(|difference| difference.detail)
+                MessageDifference::between(&original, &copy).map(|difference| difference.detail)
             }
             None if originals.end <= upstream => Some("upstream has no message for it".to_owned()),
             _ => None,
         };
         let Some(why) = why else { return Ok(()) };
         let why = format!("the saved copy ends before offset {end}, and {why}");
-        let difference = Difference::foreign(copy.offset, &why);
-        Err(ComparisonEnd::Different(Difference { upstream_offset: Some(upstream), ..difference }))
+        let difference = MessageDifference::foreign(copy.offset, &why);
+        Err(ComparisonEnd::Different(MessageDifference {
+            upstream_offset: Some(upstream),
+            ..difference
+        }))
     }
 }
 

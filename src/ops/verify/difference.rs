@@ -8,7 +8,7 @@ use crate::time::UnixMicros;
 /// What differs. The first four are fields of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Field {
+pub(crate) enum DifferingField {
     Id,
     OriginTime,
     Headers,
@@ -24,50 +24,66 @@ pub(crate) enum Field {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Difference {
+pub(crate) struct MessageDifference {
     pub upstream_offset: Option<u64>,
     pub destination_offset: Option<u64>,
-    pub field: Field,
+    pub field: DifferingField,
     pub detail: String,
 }
 
-impl Difference {
-    pub fn at(upstream: u64, destination: u64, field: Field, detail: String) -> Difference {
+impl MessageDifference {
+    pub fn at(
+        upstream: u64,
+        destination: u64,
+        field: DifferingField,
+        detail: String,
+    ) -> MessageDifference {
         let (upstream_offset, destination_offset) = (Some(upstream), Some(destination));
-        Difference { upstream_offset, destination_offset, field, detail }
+        MessageDifference { upstream_offset, destination_offset, field, detail }
     }
 
-    pub fn of_topic(detail: String) -> Difference {
-        Difference { upstream_offset: None, destination_offset: None, field: Field::Topic, detail }
+    pub fn of_topic(detail: String) -> MessageDifference {
+        MessageDifference {
+            upstream_offset: None,
+            destination_offset: None,
+            field: DifferingField::Topic,
+            detail,
+        }
     }
 
-    pub fn foreign(destination: u64, why: &str) -> Difference {
-        Difference {
+    pub fn foreign(destination: u64, why: &str) -> MessageDifference {
+        MessageDifference {
             upstream_offset: None,
             destination_offset: Some(destination),
-            field: Field::Foreign,
+            field: DifferingField::Foreign,
             detail: format!("the destination has a message that is not a copy: {why}"),
         }
     }
 
     /// The first field in which two messages differ.
-    pub fn between(original: &MessageView<'_>, copy: &MessageView<'_>) -> Option<Difference> {
+    pub fn between(
+        original: &MessageView<'_>,
+        copy: &MessageView<'_>,
+    ) -> Option<MessageDifference> {
         let (field, detail) = if original.id != copy.id {
             (
-                Field::Id,
+                DifferingField::Id,
                 format!("the id is {:#x} upstream and {:#x} in the copy", original.id, copy.id),
             )
         } else if original.origin_timestamp != copy.origin_timestamp {
             let [up, down] = [original, copy].map(|it| UnixMicros(it.origin_timestamp));
-            (Field::OriginTime, format!("the origin time is {up} upstream and {down} in the copy"))
+            (
+                DifferingField::OriginTime,
+                format!("the origin time is {up} upstream and {down} in the copy"),
+            )
         } else if original.user_headers != copy.user_headers {
-            (Field::Headers, bytes("headers", original.user_headers, copy.user_headers))
+            (DifferingField::Headers, bytes("headers", original.user_headers, copy.user_headers))
         } else if original.payload != copy.payload {
-            (Field::Payload, bytes("payloads", original.payload, copy.payload))
+            (DifferingField::Payload, bytes("payloads", original.payload, copy.payload))
         } else {
             return None;
         };
-        Some(Difference::at(original.offset, copy.offset, field, detail))
+        Some(MessageDifference::at(original.offset, copy.offset, field, detail))
     }
 
     pub fn text(&self) -> String {
@@ -101,7 +117,7 @@ pub(super) struct Compared {
     pub messages: u64,
     /// Of payloads and headers.
     pub bytes: u64,
-    pub difference: Option<Difference>,
+    pub difference: Option<MessageDifference>,
 }
 
 impl Aligned {
@@ -110,7 +126,7 @@ impl Aligned {
         let pairs = originals.zip(self.copies.iter().flat_map(Record::messages));
         let mut compared = Compared::default();
         for (original, copy) in pairs.take(usize::try_from(self.count).unwrap_or(usize::MAX)) {
-            if let Some(difference) = Difference::between(&original, &copy) {
+            if let Some(difference) = MessageDifference::between(&original, &copy) {
                 return Compared { difference: Some(difference), ..compared };
             }
             compared.messages += 1;

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::compare::Tally;
-use super::difference::Difference;
+use super::compare::MessageTally;
+use super::difference::MessageDifference;
 use crate::batch::{Gap, Repeat, SourceKey, TopicName};
 use crate::config::TopicPlan;
 use crate::ops::exit::Exit;
@@ -11,7 +11,7 @@ use crate::ops::text::utc;
 use crate::statefile::FeedState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum VerifyVerdict {
     /// At least one message was compared, and all are equal.
     Equal,
     NothingToCompare,
@@ -22,30 +22,30 @@ pub(crate) enum Verdict {
     /// No position is saved for the messages at the destination.
     NoState,
     UpstreamDeleted,
-    Different(Difference),
+    Different(MessageDifference),
     /// A cluster could not be read.
     Failed(String),
 }
 
-impl Verdict {
+impl VerifyVerdict {
     fn as_str(&self) -> &'static str {
         match self {
-            Verdict::Equal => "equal",
-            Verdict::NothingToCompare => "nothing_to_compare",
-            Verdict::LastCopyIntact => "last_copy_intact",
-            Verdict::NotStarted => "not_started",
-            Verdict::NoState => "no_state",
-            Verdict::UpstreamDeleted => "upstream_missing",
-            Verdict::Different(_) => "different",
-            Verdict::Failed(_) => "failed",
+            VerifyVerdict::Equal => "equal",
+            VerifyVerdict::NothingToCompare => "nothing_to_compare",
+            VerifyVerdict::LastCopyIntact => "last_copy_intact",
+            VerifyVerdict::NotStarted => "not_started",
+            VerifyVerdict::NoState => "no_state",
+            VerifyVerdict::UpstreamDeleted => "upstream_missing",
+            VerifyVerdict::Different(_) => "different",
+            VerifyVerdict::Failed(_) => "failed",
         }
     }
 
     pub fn exit(&self) -> Exit {
         match self {
-            Verdict::Different(_) => Exit::Findings,
-            Verdict::NoState => Exit::State,
-            Verdict::Failed(_) => Exit::Peer,
+            VerifyVerdict::Different(_) => Exit::Findings,
+            VerifyVerdict::NoState => Exit::State,
+            VerifyVerdict::Failed(_) => Exit::Peer,
             _ => Exit::Ok,
         }
     }
@@ -53,15 +53,17 @@ impl Verdict {
     /// `None` if the counts say everything.
     fn text(&self) -> Option<String> {
         let why = match self {
-            Verdict::Equal | Verdict::NothingToCompare | Verdict::LastCopyIntact => return None,
-            Verdict::Different(it) => return Some(format!("different: {}", it.text())),
-            Verdict::NotStarted => "its copy has not begun",
-            Verdict::NoState => {
+            VerifyVerdict::Equal
+            | VerifyVerdict::NothingToCompare
+            | VerifyVerdict::LastCopyIntact => return None,
+            VerifyVerdict::Different(it) => return Some(format!("different: {}", it.text())),
+            VerifyVerdict::NotStarted => "its copy has not begun",
+            VerifyVerdict::NoState => {
                 "the destination has messages and no position is saved; run `tidegate state \
                  rebuild`"
             }
-            Verdict::UpstreamDeleted => "upstream has no such topic",
-            Verdict::Failed(why) => why,
+            VerifyVerdict::UpstreamDeleted => "upstream has no such topic",
+            VerifyVerdict::Failed(why) => why,
         };
         Some(format!("not compared: {why}"))
     }
@@ -69,26 +71,27 @@ impl Verdict {
 
 /// The result for one partition, or for a topic whose partitions are unknown.
 #[derive(Clone, Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct VerifyOutcome {
     pub topic: TopicPlan,
     pub partition: Option<u32>,
     pub position: Option<u64>,
-    pub verdict: Verdict,
-    pub tally: Tally,
+    pub verdict: VerifyVerdict,
+    pub tally: MessageTally,
     pub gaps: Vec<Gap>,
     pub repeats: Vec<Repeat>,
 }
 
-impl Outcome {
-    pub fn new(topic: &TopicPlan, partition: Option<u32>, verdict: Verdict) -> Outcome {
+impl VerifyOutcome {
+    pub fn new(topic: &TopicPlan, partition: Option<u32>, verdict: VerifyVerdict) -> VerifyOutcome {
         let (topic, (tally, gaps, repeats)) = (topic.clone(), Default::default());
-        Outcome { topic, partition, position: None, verdict, tally, gaps, repeats }
+        VerifyOutcome { topic, partition, position: None, verdict, tally, gaps, repeats }
     }
 
-    pub fn of_entry(entry: &FeedState, verdict: Verdict) -> Outcome {
+    pub fn of_entry(entry: &FeedState, verdict: VerifyVerdict) -> VerifyOutcome {
         let FeedState { upstream, downstream, gaps, repeats, .. } = entry.clone();
-        let new = Outcome::new(&TopicPlan { upstream, downstream }, Some(entry.partition), verdict);
-        Outcome { position: Some(entry.position), gaps, repeats, ..new }
+        let new =
+            VerifyOutcome::new(&TopicPlan { upstream, downstream }, Some(entry.partition), verdict);
+        VerifyOutcome { position: Some(entry.position), gaps, repeats, ..new }
     }
 
     pub fn name(&self) -> String {
@@ -114,8 +117,8 @@ impl Outcome {
         let gaps = self.gaps.iter().map(|it| range(it.first, it.last, it.found_at));
         let repeats = self.repeats.iter().map(|it| range(it.first, it.last, it.found_at));
         let (difference, error) = match &self.verdict {
-            Verdict::Different(difference) => (Some(difference), None),
-            Verdict::Failed(why) => (None, Some(why)),
+            VerifyVerdict::Different(difference) => (Some(difference), None),
+            VerifyVerdict::Failed(why) => (None, Some(why)),
             _ => (None, None),
         };
         json!({
@@ -141,7 +144,7 @@ pub(crate) fn topic_json(name: &TopicName) -> Value {
 #[derive(Debug)]
 pub(crate) struct Verified {
     pub source: SourceKey,
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<VerifyOutcome>,
     /// Why all or a part of the source was not verified, with the exit code that follows.
     pub problems: Vec<(Exit, String)>,
     /// The messages of the matching topics that the mirror refuses to copy.
@@ -156,7 +159,7 @@ pub(crate) fn worst(exits: impl Iterator<Item = Exit>) -> Exit {
 }
 
 /// The result in one word.
-pub(crate) fn result(exit: Exit, tally: Tally) -> &'static str {
+pub(crate) fn result(exit: Exit, tally: MessageTally) -> &'static str {
     match exit {
         Exit::Ok if tally.compared > 0 => "equal",
         Exit::Ok => "nothing_to_compare",
@@ -180,8 +183,8 @@ impl Verified {
         worst(outcomes.chain(self.problems.iter().map(|(exit, _)| *exit)))
     }
 
-    pub fn tally(&self) -> Tally {
-        let mut sum = Tally { left_out: self.refused_messages, ..Tally::default() };
+    pub fn tally(&self) -> MessageTally {
+        let mut sum = MessageTally { left_out: self.refused_messages, ..MessageTally::default() };
         self.outcomes.iter().for_each(|outcome| sum += outcome.tally);
         sum
     }
@@ -189,14 +192,14 @@ impl Verified {
     /// Everything but the counts. Partitions that failed for one cause share a line.
     pub fn details(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.problems.iter().map(|(_, why)| why.clone()).collect();
-        let is_same_failure = |a: &Outcome, b: &Outcome| {
-            matches!(a.verdict, Verdict::Failed(_)) && a.verdict == b.verdict
+        let is_same_failure = |a: &VerifyOutcome, b: &VerifyOutcome| {
+            matches!(a.verdict, VerifyVerdict::Failed(_)) && a.verdict == b.verdict
         };
         for group in self.outcomes.chunk_by(is_same_failure) {
             let Some(text) = group[0].verdict.text() else { continue };
             // A topic whose partitions are named does not count once more.
             let topics = group.chunk_by(|a, b| a.topic == b.topic);
-            let named: Vec<&Outcome> = topics
+            let named: Vec<&VerifyOutcome> = topics
                 .flat_map(|all| all.iter().filter(|it| it.partition.is_some() || all.len() == 1))
                 .collect();
             let first = named.first().copied().unwrap_or(&group[0]).name();
@@ -205,7 +208,7 @@ impl Verified {
                 more => format!("{first} and {more} more: {text}"),
             });
         }
-        lines.extend(self.outcomes.iter().flat_map(Outcome::records));
+        lines.extend(self.outcomes.iter().flat_map(VerifyOutcome::records));
         lines
     }
 
@@ -215,7 +218,7 @@ impl Verified {
     }
 
     fn intact(&self) -> usize {
-        self.outcomes.iter().filter(|it| it.verdict == Verdict::LastCopyIntact).count()
+        self.outcomes.iter().filter(|it| it.verdict == VerifyVerdict::LastCopyIntact).count()
     }
 
     fn result(&self) -> &'static str {
@@ -270,7 +273,7 @@ impl Verified {
             "complete": !is_skipped && self.is_complete(),
             "messages": self.tally(),
             "problems": self.problems.iter().map(|(_, why)| why).collect::<Vec<_>>(),
-            "partitions": self.outcomes.iter().map(Outcome::json).collect::<Vec<_>>(),
+            "partitions": self.outcomes.iter().map(VerifyOutcome::json).collect::<Vec<_>>(),
         })
     }
 }

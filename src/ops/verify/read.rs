@@ -6,31 +6,33 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use tokio::sync::OnceCell;
 
-use super::compare::{Comparison, Logs, Options, ReplyMemory, Tally};
-use super::difference::Difference;
-use super::outcome::{Outcome, Verdict};
-use super::spans::Span;
+use super::compare::{
+    CompareOptions, ComparedLogs, MessageTally, PartitionComparison, ReplyMemory,
+};
+use super::difference::MessageDifference;
+use super::outcome::{VerifyOutcome, VerifyVerdict};
+use super::spans::OffsetSpan;
 use crate::admin_client::{
     AdminError, ClusterAdmin, PartitionClient, each_side_by_side, try_side_by_side,
 };
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
-use crate::ops::clusters::Clusters;
+use crate::ops::clusters::MirrorClusters;
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
 
 /// The part of each partition to compare.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Scope {
-    pub start: Start,
+pub(crate) struct VerifyScope {
+    pub start: VerifyStart,
     /// Above 0 and at most 1.
     pub share: f64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum VerifyStart {
     First,
     /// The first message that upstream appended at or after this time.
     Since(UnixMicros),
@@ -39,43 +41,46 @@ pub(crate) enum Start {
 }
 
 /// The saved entries of each topic, by partition.
-pub(crate) type Saved = BTreeMap<TopicPlan, BTreeMap<u32, FeedState>>;
+pub(crate) type SavedEntries = BTreeMap<TopicPlan, BTreeMap<u32, FeedState>>;
 
 /// A part of the work that is independent of the others.
 #[derive(Clone, Copy)]
-pub(crate) enum Job<'a> {
+pub(crate) enum VerifyJob<'a> {
     Compare(&'a FeedState),
     /// The partitions of a topic that have no entry.
     Unsaved(&'a TopicPlan, Option<&'a BTreeMap<u32, FeedState>>),
 }
 
-impl<'a> Job<'a> {
-    pub fn all(topic: &'a TopicPlan, saved: &'a Saved) -> impl Iterator<Item = Job<'a>> {
+impl<'a> VerifyJob<'a> {
+    pub fn all(
+        topic: &'a TopicPlan,
+        saved: &'a SavedEntries,
+    ) -> impl Iterator<Item = VerifyJob<'a>> {
         let entries = saved.get(topic);
-        let compared = entries.into_iter().flat_map(BTreeMap::values).map(Job::Compare);
-        compared.chain([Job::Unsaved(topic, entries)])
+        let compared = entries.into_iter().flat_map(BTreeMap::values).map(VerifyJob::Compare);
+        compared.chain([VerifyJob::Unsaved(topic, entries)])
     }
 
     /// The upstream topic and its copy.
     fn topics(&self) -> [&'a TopicName; 2] {
         match *self {
-            Job::Compare(entry) => [&entry.upstream, &entry.downstream],
-            Job::Unsaved(topic, _) => [&topic.upstream, &topic.downstream],
+            VerifyJob::Compare(entry) => [&entry.upstream, &entry.downstream],
+            VerifyJob::Unsaved(topic, _) => [&topic.upstream, &topic.downstream],
         }
     }
 
     /// The offsets that it advances the progress bar by.
     fn offsets(&self) -> u64 {
         match self {
-            Job::Compare(entry) => Span::all(entry).iter().map(Span::len).sum(),
-            Job::Unsaved(..) => 0,
+            VerifyJob::Compare(entry) => OffsetSpan::all(entry).iter().map(OffsetSpan::len).sum(),
+            VerifyJob::Unsaved(..) => 0,
         }
     }
 
-    fn outcome(&self, verdict: Verdict) -> Outcome {
+    fn outcome(&self, verdict: VerifyVerdict) -> VerifyOutcome {
         match self {
-            Job::Compare(entry) => Outcome::of_entry(entry, verdict),
-            Job::Unsaved(topic, _) => Outcome::new(topic, None, verdict),
+            VerifyJob::Compare(entry) => VerifyOutcome::of_entry(entry, verdict),
+            VerifyJob::Unsaved(topic, _) => VerifyOutcome::new(topic, None, verdict),
         }
     }
 }
@@ -86,17 +91,17 @@ struct TopicInfos {
     copy: Option<TopicInfo>,
 }
 
-pub(crate) struct Reader<'a> {
+pub(crate) struct SourceVerifier<'a> {
     pub config: &'a Config,
     pub source: &'a MirrorPlan,
-    pub clusters: &'a Clusters,
-    pub scope: Scope,
+    pub clusters: &'a MirrorClusters,
+    pub scope: VerifyScope,
     pub bar: &'a ProgressBar,
 }
 
-impl Reader<'_> {
-    pub async fn run(&self, jobs: &[Job<'_>]) -> Vec<Outcome> {
-        self.bar.inc_length(jobs.iter().map(Job::offsets).fold(0, u64::saturating_add));
+impl SourceVerifier<'_> {
+    pub async fn run(&self, jobs: &[VerifyJob<'_>]) -> Vec<VerifyOutcome> {
+        self.bar.inc_length(jobs.iter().map(VerifyJob::offsets).fold(0, u64::saturating_add));
         let memory = ReplyMemory::new();
         // The first job of a topic looks it up for all of them.
         let lookups: BTreeMap<_, _> =
@@ -105,19 +110,20 @@ impl Reader<'_> {
             let lookup = lookups[&job.topics()].get_or_init(|| self.look_up(job.topics())).await;
             let infos = lookup.as_ref().map_err(AdminError::clone)?;
             match job {
-                Job::Compare(entry) => Ok(vec![self.partition(entry, infos, &memory).await?]),
-                Job::Unsaved(topic, entries) => self.unsaved(topic, *entries, infos).await,
+                VerifyJob::Compare(entry) => Ok(vec![self.partition(entry, infos, &memory).await?]),
+                VerifyJob::Unsaved(topic, entries) => self.unsaved(topic, *entries, infos).await,
             }
         });
         let results = results.await;
         let outcomes = jobs.iter().zip(results).flat_map(|(job, result)| {
-            result.unwrap_or_else(|error| vec![job.outcome(Verdict::Failed(error.to_string()))])
+            result
+                .unwrap_or_else(|error| vec![job.outcome(VerifyVerdict::Failed(error.to_string()))])
         });
         outcomes.collect()
     }
 
     async fn look_up(&self, [original, copy]: [&TopicName; 2]) -> Result<TopicInfos, AdminError> {
-        let Clusters { up, down } = self.clusters;
+        let MirrorClusters { up, down } = self.clusters;
         let (original, copy) = monoio::join!(up.topic(original), down.topic(copy));
         Ok(TopicInfos { original: original?, copy: copy? })
     }
@@ -127,19 +133,19 @@ impl Reader<'_> {
         entry: &FeedState,
         infos: &TopicInfos,
         memory: &ReplyMemory,
-    ) -> Result<Outcome, AdminError> {
+    ) -> Result<VerifyOutcome, AdminError> {
         let FeedState { upstream, downstream, partition, .. } = entry;
-        let Clusters { up, down } = self.clusters;
+        let MirrorClusters { up, down } = self.clusters;
         let (original, copy) = match identify(entry, infos.original.as_ref(), infos.copy.as_ref()) {
             Ok(both) => both,
-            Err(verdict) => return Ok(Outcome::of_entry(entry, verdict)),
+            Err(verdict) => return Ok(VerifyOutcome::of_entry(entry, verdict)),
         };
         let (originals, copies) = monoio::join!(
             up.partition(upstream, *partition, original),
             down.partition(downstream, *partition, copy)
         );
-        let logs = Logs { originals: &originals?, copies: &copies?, memory };
-        let options = Options {
+        let logs = ComparedLogs { originals: &originals?, copies: &copies?, memory };
+        let options = CompareOptions {
             from: self.first_offset(logs.originals, entry).await?,
             share: self.scope.share,
             seed: fastrand::u64(..),
@@ -148,18 +154,18 @@ impl Reader<'_> {
             destination_expires: copy.may_have_trimmed(*partition, wall()),
             destination_has_expiry: copy.may_have_removed(Duration::MAX),
         };
-        let Some(comparison) = Comparison::new(&logs, entry, options) else {
-            return Ok(Outcome::of_entry(entry, Verdict::NoState));
+        let Some(comparison) = PartitionComparison::new(&logs, entry, options) else {
+            return Ok(VerifyOutcome::of_entry(entry, VerifyVerdict::NoState));
         };
         let (mut tally, difference) = comparison.run(&|offsets| self.bar.inc(offsets)).await?;
         let held = original.partition(*partition).map_or(0, |row| row.messages_count);
         tally.left_out = held.saturating_sub(tally.compared);
         let verdict = match difference {
-            Some(difference) => Verdict::Different(difference),
-            None if tally.compared == 0 => Verdict::NothingToCompare,
-            None => Verdict::Equal,
+            Some(difference) => VerifyVerdict::Different(difference),
+            None if tally.compared == 0 => VerifyVerdict::NothingToCompare,
+            None => VerifyVerdict::Equal,
         };
-        Ok(Outcome { tally, ..Outcome::of_entry(entry, verdict) })
+        Ok(VerifyOutcome { tally, ..VerifyOutcome::of_entry(entry, verdict) })
     }
 
     async fn first_offset(
@@ -168,12 +174,12 @@ impl Reader<'_> {
         entry: &FeedState,
     ) -> Result<u64, AdminError> {
         match self.scope.start {
-            Start::First => Ok(0),
-            Start::Tail(offsets) => {
+            VerifyStart::First => Ok(0),
+            VerifyStart::Tail(offsets) => {
                 let end = entry.last.map_or(entry.position, |last| last.offset + 1);
                 Ok(end.saturating_sub(offsets))
             }
-            Start::Since(time) => Ok(originals.first_since(time).await?.unwrap_or(u64::MAX)),
+            VerifyStart::Since(time) => Ok(originals.first_since(time).await?.unwrap_or(u64::MAX)),
         }
     }
 
@@ -183,9 +189,9 @@ impl Reader<'_> {
         topic: &TopicPlan,
         entries: Option<&BTreeMap<u32, FeedState>>,
         infos: &TopicInfos,
-    ) -> Result<Vec<Outcome>, AdminError> {
+    ) -> Result<Vec<VerifyOutcome>, AdminError> {
         let Some(original) = &infos.original else {
-            let missing = || Outcome::new(topic, None, Verdict::UpstreamDeleted);
+            let missing = || VerifyOutcome::new(topic, None, VerifyVerdict::UpstreamDeleted);
             return Ok(entries.is_none().then(missing).into_iter().collect());
         };
         let is_unsaved = |id: &u32| entries.is_none_or(|entries| !entries.contains_key(id));
@@ -198,11 +204,15 @@ impl Reader<'_> {
             }
             let not_yet_copied = original.partition(partition).map_or(0, |row| row.messages_count);
             Ok(match end {
-                0 => Outcome {
-                    tally: Tally { not_yet_copied, left_out: not_yet_copied, ..Tally::default() },
-                    ..Outcome::new(topic, Some(partition), Verdict::NotStarted)
+                0 => VerifyOutcome {
+                    tally: MessageTally {
+                        not_yet_copied,
+                        left_out: not_yet_copied,
+                        ..MessageTally::default()
+                    },
+                    ..VerifyOutcome::new(topic, Some(partition), VerifyVerdict::NotStarted)
                 },
-                _ => Outcome::new(topic, Some(partition), Verdict::NoState),
+                _ => VerifyOutcome::new(topic, Some(partition), VerifyVerdict::NoState),
             })
         })
         .await
@@ -214,7 +224,7 @@ fn identify<'a>(
     entry: &FeedState,
     original: Option<&'a TopicInfo>,
     copy: Option<&'a TopicInfo>,
-) -> Result<(&'a TopicInfo, &'a TopicInfo), Verdict> {
+) -> Result<(&'a TopicInfo, &'a TopicInfo), VerifyVerdict> {
     let check = |side: &str, info: Option<&'a TopicInfo>, created_at: u64| {
         let why = match info {
             None => "does not exist".to_owned(),
@@ -227,10 +237,12 @@ fn identify<'a>(
             }
             Some(info) => return Ok(info),
         };
-        Err(Verdict::Different(Difference::of_topic(format!("the {side} topic {why}"))))
+        Err(VerifyVerdict::Different(MessageDifference::of_topic(format!(
+            "the {side} topic {why}"
+        ))))
     };
     if original.is_none() {
-        return Err(Verdict::UpstreamDeleted);
+        return Err(VerifyVerdict::UpstreamDeleted);
     }
     let original = check("upstream", original, entry.upstream_created_at)?;
     Ok((original, check("destination", copy, entry.downstream_created_at)?))

@@ -10,15 +10,15 @@ const SMALLEST_BLOCK: u64 = 16;
 
 /// Consecutive upstream offsets whose copies are consecutive too. It may be empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct OffsetSpan {
     pub from: u64,
     pub to: u64,
     delta: i64,
 }
 
-impl Span {
+impl OffsetSpan {
     /// The spans below the saved position, one for each piece of the offset map.
-    pub fn all(entry: &FeedState) -> Vec<Span> {
+    pub fn all(entry: &FeedState) -> Vec<OffsetSpan> {
         let pieces = entry.deltas.iter().enumerate();
         let reached = pieces.filter(|(_, piece)| piece.from_upstream <= entry.position);
         let spans = reached.map(|(index, piece)| {
@@ -26,7 +26,11 @@ impl Span {
             let next = entry.deltas.get(index + 1);
             let len = next.map_or(u64::MAX, |next| target(next).saturating_sub(target(piece)));
             let limit = next.map_or(u64::MAX, |next| next.from_upstream).min(entry.position);
-            Span { from, to: from.saturating_add(len).min(limit).max(from), delta: piece.delta }
+            OffsetSpan {
+                from,
+                to: from.saturating_add(len).min(limit).max(from),
+                delta: piece.delta,
+            }
         });
         spans.collect()
     }

@@ -16,7 +16,7 @@ use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, condition};
@@ -372,7 +372,7 @@ impl Runner {
                 (Some(command), Ok(text)) => {
                     delivery.state.last_abandon_at = ctx.now.wall.0;
                     let outcomes = &mut delivery.producer.outcomes;
-                    outcomes.record((Outcome::Lost, "abandoned"), 1, || text.clone());
+                    outcomes.record((MessageOutcome::Lost, "abandoned"), 1, || text.clone());
                     self.answers.push((command, delivery.save_now(ctx), text));
                 }
                 (Some(command), Err(why)) => answer(ctx, command, Err(Refused::Conflict(why))),

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::endpoints::{Endpoints, Link};
+use super::endpoints::{EndpointUse, EtcdEndpoints};
 use super::{Thread, requests, watch};
 use crate::config::CoordinationPlan;
 use crate::coordination::View;
@@ -16,7 +16,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct EtcdClient {
     thread: Thread,
     plan: Arc<CoordinationPlan>,
-    endpoints: Arc<Endpoints>,
+    endpoints: Arc<EtcdEndpoints>,
     lease: OnceLock<LeaseId>,
 }
 
@@ -24,7 +24,7 @@ impl EtcdClient {
     /// Connects to the first endpoint that answers, and logs in.
     pub fn connect(plan: &Arc<CoordinationPlan>) -> Result<EtcdClient, String> {
         let thread = Thread::start().map_err(|it| format!("no thread for etcd: {it}"))?;
-        let endpoints = Arc::new(Endpoints::new(plan, MIN_TIMEOUT));
+        let endpoints = Arc::new(EtcdEndpoints::new(plan, MIN_TIMEOUT));
         let client = EtcdClient { thread, plan: plan.clone(), endpoints, lease: OnceLock::new() };
         client.anywhere(|link| async move { link.client().await.map(drop) })?;
         Ok(client)
@@ -62,7 +62,7 @@ impl EtcdClient {
     }
 
     /// Tries a request that is safe to repeat on each endpoint. The error has all causes.
-    fn anywhere<T, F>(&self, request: impl Fn(Arc<Link>) -> F) -> Result<T, String>
+    fn anywhere<T, F>(&self, request: impl Fn(Arc<EndpointUse>) -> F) -> Result<T, String>
     where
         F: Future<Output = Result<T, String>>,
     {

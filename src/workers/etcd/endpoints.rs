@@ -19,10 +19,10 @@ use crate::config::CoordinationPlan;
 static LAST_CONNECTED: Mutex<String> = Mutex::new(String::new());
 
 /// The endpoints of a plan, and the one in use.
-pub(super) struct Endpoints(Mutex<Arc<Link>>);
+pub(super) struct EtcdEndpoints(Mutex<Arc<EndpointUse>>);
 
 /// The use of one endpoint, until its first failure.
-pub(super) struct Link {
+pub(super) struct EndpointUse {
     plan: Arc<CoordinationPlan>,
     index: usize,
     /// The time that a request may take.
@@ -31,29 +31,29 @@ pub(super) struct Link {
     failure: watch::Sender<Option<String>>,
 }
 
-impl Endpoints {
+impl EtcdEndpoints {
     /// A request may take a quarter of the lease, which leaves time to renew it elsewhere.
-    pub fn new(plan: &Arc<CoordinationPlan>, min_timeout: Duration) -> Endpoints {
+    pub fn new(plan: &Arc<CoordinationPlan>, min_timeout: Duration) -> EtcdEndpoints {
         let last = LAST_CONNECTED.lock().unwrap_or_else(PoisonError::into_inner);
         let first = plan.endpoints.iter().position(|url| *url == *last).unwrap_or(0);
-        Endpoints(Mutex::new(Link::new(plan, first, min_timeout.max(plan.lease / 4))))
+        EtcdEndpoints(Mutex::new(EndpointUse::new(plan, first, min_timeout.max(plan.lease / 4))))
     }
 
-    pub fn current(&self) -> Arc<Link> {
+    pub fn current(&self) -> Arc<EndpointUse> {
         let mut link = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let has_failed = link.failure.borrow().is_some();
         if has_failed {
             let next = (link.index + 1) % link.plan.endpoints.len();
-            *link = Link::new(&link.plan, next, link.timeout);
+            *link = EndpointUse::new(&link.plan, next, link.timeout);
         }
         Arc::clone(&link)
     }
 }
 
-impl Link {
-    fn new(plan: &Arc<CoordinationPlan>, index: usize, timeout: Duration) -> Arc<Link> {
+impl EndpointUse {
+    fn new(plan: &Arc<CoordinationPlan>, index: usize, timeout: Duration) -> Arc<EndpointUse> {
         let (client, failure) = (OnceCell::new(), watch::Sender::new(None));
-        Arc::new(Link { plan: plan.clone(), index, timeout, client, failure })
+        Arc::new(EndpointUse { plan: plan.clone(), index, timeout, client, failure })
     }
 
     pub fn prefix(&self) -> String {
@@ -71,7 +71,7 @@ impl Link {
         self.client.get_or_init(open).await.clone().map_err(|cause| self.fail(&cause))
     }
 
-    /// Waits for the answer to a request, for at most [`Link::timeout`].
+    /// Waits for the answer to a request, for at most [`EndpointUse::timeout`].
     pub async fn call<T>(
         &self,
         request: impl Future<Output = Result<T, String>>,

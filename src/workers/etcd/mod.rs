@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 pub(crate) use self::client::EtcdClient;
 pub(crate) use self::connection::check_tls_files;
-use self::endpoints::Endpoints;
+use self::endpoints::EtcdEndpoints;
 use crate::config::CoordinationPlan;
 use crate::coordination::store::{Reply, Request};
 use crate::shard::mailbox::ChannelSender;
@@ -33,7 +33,7 @@ const MAILBOX_PAUSE: Duration = Duration::from_millis(2);
 /// A daemon's access to etcd. Dropping it abandons the open requests and does not block.
 pub(crate) struct Etcd {
     thread: Thread,
-    endpoints: Arc<Endpoints>,
+    endpoints: Arc<EtcdEndpoints>,
     replies: ChannelSender<Reply>,
 }
 
@@ -41,7 +41,7 @@ impl Etcd {
     /// Starts the watch, and does not wait for etcd.
     pub fn start(plan: &Arc<CoordinationPlan>, replies: ChannelSender<Reply>) -> io::Result<Etcd> {
         let thread = Thread::start()?;
-        let endpoints = Arc::new(Endpoints::new(plan, MIN_TIMEOUT));
+        let endpoints = Arc::new(EtcdEndpoints::new(plan, MIN_TIMEOUT));
         thread.runtime.spawn(watch::run(endpoints.clone(), replies.clone()));
         Ok(Etcd { thread, endpoints, replies })
     }

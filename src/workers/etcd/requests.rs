@@ -8,18 +8,18 @@ use etcdrs::{Client, RevokeLeaseErrorKind};
 use futures_util::StreamExt;
 
 use super::connection::cause;
-use super::endpoints::Link;
+use super::endpoints::EndpointUse;
 use crate::coordination::Key;
 use crate::coordination::store::{LeaseId, Revision, Txn, Write};
 
-pub(super) async fn grant(link: &Link, ttl: Duration) -> Result<LeaseId, String> {
+pub(super) async fn grant(link: &EndpointUse, ttl: Duration) -> Result<LeaseId, String> {
     let request = link.client().await?.grant_lease().ttl(ttl);
     let granted = link.call(async { request.await.map_err(|it| cause(&it)) }).await?;
     Ok(LeaseId(granted.lease_id.get()))
 }
 
 /// `false` if etcd does not know the lease.
-pub(super) async fn renew(link: &Link, id: LeaseId) -> Result<bool, String> {
+pub(super) async fn renew(link: &EndpointUse, id: LeaseId) -> Result<bool, String> {
     let client = link.client().await?;
     // A stream does not report a refused connection by itself.
     link.until_failure(link.call(keep_alive(&client, id))).await
@@ -34,7 +34,7 @@ pub(super) async fn keep_alive(client: &Client, id: LeaseId) -> Result<bool, Str
     Ok(answer.map_err(|it| cause(&it))?.ttl.is_some())
 }
 
-pub(super) async fn revoke(link: &Link, id: LeaseId) -> Result<(), String> {
+pub(super) async fn revoke(link: &EndpointUse, id: LeaseId) -> Result<(), String> {
     let Some(id) = etcdrs::LeaseId::new(id.0) else { return Ok(()) };
     let request = link.client().await?.revoke_lease(id);
     let revoked = async {
@@ -47,7 +47,7 @@ pub(super) async fn revoke(link: &Link, id: LeaseId) -> Result<(), String> {
 }
 
 /// `None` if a condition did not hold.
-pub(super) async fn commit(link: &Link, txn: Txn) -> Result<Option<Revision>, String> {
+pub(super) async fn commit(link: &EndpointUse, txn: Txn) -> Result<Option<Revision>, String> {
     let (client, prefix) = (link.client().await?, link.prefix());
     let checks: Vec<_> = txn.conditions.iter().map(|(key, at)| check(&prefix, key, *at)).collect();
     let writes: Vec<_> = txn.writes.into_iter().map(|write| operation(&prefix, write)).collect();

@@ -12,7 +12,7 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::connection::{SLOW_TIMEOUT, cause, within};
 use super::deliver;
-use super::endpoints::{Endpoints, Link};
+use super::endpoints::{EndpointUse, EtcdEndpoints};
 use crate::coordination::Key;
 use crate::coordination::store::{Entry, Reply, Update};
 use crate::shard::mailbox::ChannelSender;
@@ -23,7 +23,7 @@ const PAGE: usize = 5_000;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Never returns.
-pub(super) async fn run(endpoints: Arc<Endpoints>, replies: ChannelSender<Reply>) {
+pub(super) async fn run(endpoints: Arc<EtcdEndpoints>, replies: ChannelSender<Reply>) {
     loop {
         let link = endpoints.current();
         let Err(why) = link.until_failure(follow(&link, &replies)).await;
@@ -32,7 +32,7 @@ pub(super) async fn run(endpoints: Arc<Endpoints>, replies: ChannelSender<Reply>
     }
 }
 
-async fn follow(link: &Link, replies: &ChannelSender<Reply>) -> Result<Infallible, String> {
+async fn follow(link: &EndpointUse, replies: &ChannelSender<Reply>) -> Result<Infallible, String> {
     let (mut update, prefix) = (read(link).await?, link.prefix());
     let next = etcdrs::Revision::new(update.revision + 1);
     let next = next.ok_or_else(|| link.fail("the revision is negative"))?;
@@ -48,7 +48,7 @@ async fn follow(link: &Link, replies: &ChannelSender<Reply>) -> Result<Infallibl
 }
 
 /// All keys of the group at one revision.
-pub(super) async fn read(link: &Link) -> Result<Update, String> {
+pub(super) async fn read(link: &EndpointUse) -> Result<Update, String> {
     let (client, prefix) = (link.client().await?, link.prefix());
     let timeout = link.timeout.max(SLOW_TIMEOUT);
     let pages = async {

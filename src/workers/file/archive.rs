@@ -39,7 +39,7 @@ pub(crate) fn decoder<'a>(magic: &[u8], input: impl Read + 'a) -> Option<Box<dyn
 }
 
 /// A decoder, and the bytes that it gave last. Reading before them needs a new stream.
-pub(super) struct Stream {
+pub(super) struct DecodedStream {
     decoder: Box<dyn Read>,
     window: Vec<u8>,
     /// The offset of the window's first byte.
@@ -48,12 +48,17 @@ pub(super) struct Stream {
     pub is_whole: Option<bool>,
 }
 
-impl Stream {
+impl DecodedStream {
     /// `None` if the file is no archive of a known format.
-    pub fn open(file: &Arc<File>) -> io::Result<Option<Stream>> {
+    pub fn open(file: &Arc<File>) -> io::Result<Option<DecodedStream>> {
         let magic = super::read_at(file, 0, MAGIC_BYTES, Vec::new())?;
-        let decoder = decoder(&magic, Input { file: file.clone(), offset: 0 });
-        Ok(decoder.map(|decoder| Stream { decoder, window: Vec::new(), start: 0, is_whole: None }))
+        let decoder = decoder(&magic, PositionalReader { file: file.clone(), offset: 0 });
+        Ok(decoder.map(|decoder| DecodedStream {
+            decoder,
+            window: Vec::new(),
+            start: 0,
+            is_whole: None,
+        }))
     }
 
     pub fn end(&self) -> u64 {
@@ -98,12 +103,12 @@ impl Stream {
 }
 
 /// Reads a file without its descriptor's offset, which others share.
-struct Input {
+struct PositionalReader {
     file: Arc<File>,
     offset: u64,
 }
 
-impl Read for Input {
+impl Read for PositionalReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.file.read_at(buffer, self.offset)?;
         self.offset += count as u64;
@@ -145,10 +150,10 @@ mod tests {
 
     use super::*;
 
-    fn stream(bytes: &[u8]) -> Stream {
+    fn stream(bytes: &[u8]) -> DecodedStream {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
-        Stream::open(&Arc::new(file)).unwrap().expect("an archive")
+        DecodedStream::open(&Arc::new(file)).unwrap().expect("an archive")
     }
 
     fn archives(text: &[u8]) -> [Vec<u8>; 3] {

@@ -16,7 +16,7 @@ use crate::ingest::file::io::{Followed, Inode, MAX_LISTED, Scan, Skip, Skipped};
 use crate::ingest::file::rotation::{self, Logs};
 
 /// A path and the regular file that it led to.
-pub(super) struct Candidate {
+pub(super) struct CandidateFile {
     pub path: PathBuf,
     pub metadata: Metadata,
     /// An archive would be decoded.
@@ -26,7 +26,7 @@ pub(super) struct Candidate {
 /// Above [`MAX_LISTED`] it keeps the followed files and the newest others.
 pub(super) struct Candidates<'a> {
     scan: &'a Scan,
-    all: Vec<Candidate>,
+    all: Vec<CandidateFile>,
     /// Inode numbers without their devices, which a reboot may renumber.
     followed: HashSet<u64>,
     pub skipped: Vec<Skipped>,
@@ -39,7 +39,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// The files that a glob matches.
-    pub fn matched(&mut self, plan: &FilePlan) -> Vec<Candidate> {
+    pub fn matched(&mut self, plan: &FilePlan) -> Vec<CandidateFile> {
         for pattern in &plan.paths {
             walk::expand(Path::new(pattern.as_str()), &mut |path| {
                 let skip = match path {
@@ -60,7 +60,7 @@ impl<'a> Candidates<'a> {
         logs: &Logs,
         plan: &FilePlan,
         seen: &HashSet<Inode>,
-    ) -> Vec<Candidate> {
+    ) -> Vec<CandidateFile> {
         let scan = self.scan;
         for (directory, since) in &scan.search {
             let why = match self.search(directory, scan.since.min(*since), seen) {
@@ -90,7 +90,7 @@ impl<'a> Candidates<'a> {
             Ok(metadata) if metadata.is_file() => {
                 let is_recent = nanoseconds(metadata.modified()) >= since;
                 let decodes = is_recent || self.followed.contains(&metadata.ino());
-                self.all.push(Candidate { path, metadata, decodes });
+                self.all.push(CandidateFile { path, metadata, decodes });
                 if self.all.len() >= 2 * MAX_LISTED {
                     self.trim();
                 }
@@ -131,7 +131,7 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    fn take(&mut self) -> Vec<Candidate> {
+    fn take(&mut self) -> Vec<CandidateFile> {
         self.trim();
         std::mem::take(&mut self.all)
     }

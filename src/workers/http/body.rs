@@ -10,7 +10,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, HeaderName, TRANSFER_ENCODING};
 use tokio::time::Instant;
 
-use super::connection::Connection;
+use super::connection::WebhookConnection;
 use super::exchange::Exchange;
 use super::reply::Rejection;
 use crate::ingest::http::UNRESERVED_BYTES;
@@ -54,7 +54,7 @@ impl BodyFormat {
     pub async fn read(
         self,
         body: &mut Incoming,
-        connection: &Connection,
+        connection: &WebhookConnection,
         mut deadline: Instant,
         exchange: &mut Exchange<'_>,
     ) -> Result<Vec<u8>, Rejection> {

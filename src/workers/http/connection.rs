@@ -19,7 +19,7 @@ use crate::config::http::listener::ListenerPlan;
 
 /// What a connection waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ConnectionPhase {
     /// The TLS handshake, or the rest of a request's headers.
     Head,
     /// The body, or the memory for it.
@@ -32,18 +32,18 @@ pub(super) enum Phase {
     Idle,
 }
 
-pub(super) struct Connection {
+pub(super) struct WebhookConnection {
     /// The phase, and when it began.
-    phase: Cell<(Phase, Instant)>,
+    phase: Cell<(ConnectionPhase, Instant)>,
     timer: RefCell<Pin<Box<Sleep>>>,
     header_timeout: Duration,
     idle_timeout: Duration,
 }
 
-impl Connection {
-    pub fn new(plan: &ListenerPlan) -> Connection {
-        Connection {
-            phase: Cell::new((Phase::Head, Instant::now())),
+impl WebhookConnection {
+    pub fn new(plan: &ListenerPlan) -> WebhookConnection {
+        WebhookConnection {
+            phase: Cell::new((ConnectionPhase::Head, Instant::now())),
             timer: RefCell::new(Box::pin(sleep(plan.header_timeout))),
             header_timeout: plan.header_timeout,
             idle_timeout: plan.idle_timeout,
@@ -51,24 +51,26 @@ impl Connection {
     }
 
     /// The phase, and when it began.
-    pub fn phase(&self) -> (Phase, Instant) {
+    pub fn phase(&self) -> (ConnectionPhase, Instant) {
         self.phase.get()
     }
 
     /// Begins a phase, and returns the time.
-    pub fn enter(&self, phase: Phase) -> Instant {
+    pub fn enter(&self, phase: ConnectionPhase) -> Instant {
         let now = Instant::now();
         self.phase.set((phase, now));
         now
     }
 
     /// Runs `work` until the connection stays too long in a phase between two requests. The
-    /// handler of a request sets its own deadlines with [`Connection::until`].
+    /// handler of a request sets its own deadlines with [`WebhookConnection::until`].
     pub async fn supervise<F: Future>(&self, work: F) -> Option<F::Output> {
         let deadline = || match self.phase() {
-            (Phase::Head | Phase::Replying, since) => Some(since + self.header_timeout),
-            (Phase::Idle, since) => Some(since + self.idle_timeout),
-            (Phase::Body | Phase::Submitted, _) => None,
+            (ConnectionPhase::Head | ConnectionPhase::Replying, since) => {
+                Some(since + self.header_timeout)
+            }
+            (ConnectionPhase::Idle, since) => Some(since + self.idle_timeout),
+            (ConnectionPhase::Body | ConnectionPhase::Submitted, _) => None,
         };
         self.race(deadline, work).await
     }
@@ -110,7 +112,7 @@ impl Connection {
 /// A stream that tells its connection when a request begins and when a reply is written.
 pub(super) struct Observed<'c, S> {
     pub stream: S,
-    pub connection: &'c Connection,
+    pub connection: &'c WebhookConnection,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Observed<'_, S> {
@@ -120,8 +122,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Observed<'_, S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        if self.connection.phase().0 == Phase::Idle {
-            self.connection.enter(Phase::Head);
+        if self.connection.phase().0 == ConnectionPhase::Idle {
+            self.connection.enter(ConnectionPhase::Head);
         }
         Poll::Ready(Ok(()))
     }
@@ -138,8 +140,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<'_, S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        if let (Phase::Replying, since) = self.connection.phase() {
-            self.connection.phase.set((Phase::Idle, since));
+        if let (ConnectionPhase::Replying, since) = self.connection.phase() {
+            self.connection.phase.set((ConnectionPhase::Idle, since));
         }
         Poll::Ready(Ok(()))
     }

@@ -11,7 +11,7 @@ use crate::config::AdminToken;
 
 /// What a request must show. It needs every part that is present.
 #[derive(Default)]
-pub(super) struct Credentials {
+pub(super) struct RequiredCredentials {
     pub token: Option<AdminToken>,
     /// The header whose whole value is the token. `None`: it is a bearer token.
     pub token_header: Option<HeaderName>,
@@ -19,7 +19,7 @@ pub(super) struct Credentials {
     pub basic: Option<AdminToken>,
 }
 
-impl Credentials {
+impl RequiredCredentials {
     pub fn check(&self, headers: &HeaderMap) -> Result<(), Rejection> {
         if let Some(token) = &self.token {
             let name = self.token_header.as_ref();

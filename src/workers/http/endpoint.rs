@@ -12,12 +12,12 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 
 use super::body::BodyFormat;
-use super::connection::{Connection, Phase};
-use super::credentials::Credentials;
-use super::exchange::{Exchange, Pending, PortCell};
-use super::paths::Paths;
+use super::connection::{ConnectionPhase, WebhookConnection};
+use super::credentials::RequiredCredentials;
+use super::exchange::{Exchange, PendingRequests, PortCell};
+use super::paths::EndpointPaths;
 use super::reply::{self, Rejection, Response};
-use super::signature::Verifier;
+use super::signature::SignatureVerifier;
 use crate::admin::requests::StatusCounts;
 use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
@@ -33,33 +33,36 @@ const MAX_VALUE_BYTES: usize = 255;
 /// The media types of a body in which each line is a message.
 const LINES: [&str; 3] = ["application/x-ndjson", "application/ndjson", "application/jsonl"];
 
-pub(super) struct Endpoint {
+pub(super) struct WebhookEndpoint {
     pub plan: Arc<HttpPlan>,
-    credentials: Credentials,
-    verifier: Option<Verifier>,
+    credentials: RequiredCredentials,
+    verifier: Option<SignatureVerifier>,
     /// In Unix seconds.
     expires_at: Option<u64>,
     port: PortCell,
     pub counts: Arc<StatusCounts>,
 }
 
-impl Endpoint {
-    pub fn new(plan: Arc<HttpPlan>, port: PortCell, counts: Arc<StatusCounts>) -> Endpoint {
-        let credentials = Credentials {
+impl WebhookEndpoint {
+    pub fn new(plan: Arc<HttpPlan>, port: PortCell, counts: Arc<StatusCounts>) -> WebhookEndpoint {
+        let credentials = RequiredCredentials {
             token: plan.token.clone(),
             token_header: plan.token_header.clone(),
             basic: plan.basic_auth.clone(),
         };
-        let verifier = plan.signature.as_ref().map(Verifier::new);
-        Endpoint { plan, credentials, verifier, expires_at: None, port, counts }
+        let verifier = plan.signature.as_ref().map(SignatureVerifier::new);
+        WebhookEndpoint { plan, credentials, verifier, expires_at: None, port, counts }
     }
 
     /// Another path of the same source, with an authentication of its own.
-    pub fn for_secret_path(&self, path: &EndpointPlan) -> Endpoint {
-        Endpoint {
+    pub fn for_secret_path(&self, path: &EndpointPlan) -> WebhookEndpoint {
+        WebhookEndpoint {
             plan: self.plan.clone(),
-            credentials: Credentials { token: path.token.clone(), ..Credentials::default() },
-            verifier: path.signature.as_ref().map(Verifier::new),
+            credentials: RequiredCredentials {
+                token: path.token.clone(),
+                ..RequiredCredentials::default()
+            },
+            verifier: path.signature.as_ref().map(SignatureVerifier::new),
             expires_at: path.expires_at,
             port: self.port.clone(),
             counts: self.counts.clone(),
@@ -82,8 +85,8 @@ impl Endpoint {
         self: &Arc<Self>,
         (head, peer): (Parts, IpAddr),
         body: &mut Option<Incoming>,
-        connection: &Connection,
-        (pending, paths): (&Pending, &RefCell<Paths>),
+        connection: &WebhookConnection,
+        (pending, paths): (&PendingRequests, &RefCell<EndpointPaths>),
     ) -> Result<Response, Rejection> {
         let (plan, headers) = (&*self.plan, &head.headers);
         if head.method != Method::POST {
@@ -96,7 +99,7 @@ impl Endpoint {
         let mut first = Some(self.submission(headers, peer)?);
 
         let mut exchange = Exchange::new(pending, paths, self.clone(), connection);
-        let deadline = connection.enter(Phase::Body) + plan.body_timeout;
+        let deadline = connection.enter(ConnectionPhase::Body) + plan.body_timeout;
         let sent = match body {
             Some(body) => format.read(body, connection, deadline, &mut exchange).await?,
             None => Vec::new(),
@@ -107,13 +110,13 @@ impl Endpoint {
         if payload.is_empty() {
             return Err(Rejection::Empty);
         }
-        let is_slack = self.verifier.as_ref().is_some_and(Verifier::is_slack);
+        let is_slack = self.verifier.as_ref().is_some_and(SignatureVerifier::is_slack);
         if is_slack && let Some(answer) = reply::slack_challenge(&payload) {
             return Ok(answer);
         }
         // The source counts the length of the body, so no spare capacity may stay with it.
         let body = Bytes::from(payload.into_boxed_slice());
-        let submission = |to: &Endpoint| {
+        let submission = |to: &WebhookEndpoint| {
             // After a reload the source may want other headers.
             let known = first.take().filter(|_| Arc::ptr_eq(&to.plan, &self.plan));
             let rest = known.map_or_else(|| to.submission(headers, peer), Ok)?;

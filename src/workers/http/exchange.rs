@@ -13,9 +13,9 @@ use hashbrown::HashMap;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::connection::{Connection, Phase};
-use super::endpoint::Endpoint;
-use super::paths::{Paths, wait_while};
+use super::connection::{ConnectionPhase, WebhookConnection};
+use super::endpoint::WebhookEndpoint;
+use super::paths::{EndpointPaths, wait_while};
 use super::reply::Rejection;
 use crate::batch::FeedId;
 use crate::ingest::http::{HttpEvent, HttpReply, Submission, UNRESERVED_BYTES};
@@ -31,13 +31,13 @@ pub(super) type PortCell = Arc<OnceLock<Port>>;
 
 /// The requests of a listener that wait for a reply of their source.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingRequests {
     next_id: Cell<u64>,
     waiting: RefCell<HashMap<u64, (FeedId, oneshot::Sender<HttpReply>)>>,
     is_closed: Cell<bool>,
 }
 
-impl Pending {
+impl PendingRequests {
     /// Passes a reply to its request, unless that has ended.
     pub fn handle_reply(&self, id: u64, reply: HttpReply) {
         if let Some((_, request)) = self.waiting.borrow_mut().remove(&id) {
@@ -60,10 +60,10 @@ impl Pending {
 /// One request's side of the conversation with its source.
 pub(super) struct Exchange<'r> {
     id: u64,
-    pending: &'r Pending,
-    paths: &'r RefCell<Paths>,
-    endpoint: Arc<Endpoint>,
-    connection: &'r Connection,
+    pending: &'r PendingRequests,
+    paths: &'r RefCell<EndpointPaths>,
+    endpoint: Arc<WebhookEndpoint>,
+    connection: &'r WebhookConnection,
     /// What remains of `ack_timeout`.
     time_left: Duration,
     /// The source holds memory or messages for this request.
@@ -72,10 +72,10 @@ pub(super) struct Exchange<'r> {
 
 impl<'r> Exchange<'r> {
     pub fn new(
-        pending: &'r Pending,
-        paths: &'r RefCell<Paths>,
-        endpoint: Arc<Endpoint>,
-        connection: &'r Connection,
+        pending: &'r PendingRequests,
+        paths: &'r RefCell<EndpointPaths>,
+        endpoint: Arc<WebhookEndpoint>,
+        connection: &'r WebhookConnection,
     ) -> Exchange<'r> {
         let id = pending.next_id.replace(pending.next_id.get() + 1);
         let time_left = endpoint.plan.ack_timeout;
@@ -101,9 +101,9 @@ impl<'r> Exchange<'r> {
     /// `submission` makes the request for the source's present endpoint.
     pub async fn submit(
         mut self,
-        mut submission: impl FnMut(&Endpoint) -> Result<Submission, Rejection>,
+        mut submission: impl FnMut(&WebhookEndpoint) -> Result<Submission, Rejection>,
     ) -> Result<u32, Rejection> {
-        let begun = self.connection.enter(Phase::Submitted);
+        let begun = self.connection.enter(ConnectionPhase::Submitted);
         let late = "Iggy did not acknowledge the message within ack_timeout; it may still arrive";
         let messages = self.ask(|to| submission(to).map(HttpEvent::Submit), begun, late).await?;
         Ok(messages.expect("a source answers Reserved only to Reserve"))
@@ -112,7 +112,7 @@ impl<'r> Exchange<'r> {
     /// Asks the source, and each one that a reload puts in its place before it has answered.
     async fn ask(
         &mut self,
-        mut event: impl FnMut(&Endpoint) -> Result<HttpEvent, Rejection>,
+        mut event: impl FnMut(&WebhookEndpoint) -> Result<HttpEvent, Rejection>,
         now: Instant,
         late: &str,
     ) -> Result<Option<u32>, Rejection> {
@@ -209,7 +209,7 @@ mod tests {
         let plan = config.routed[0].http().unwrap();
         let (shard, inbox, _signal) = mailbox(1).unwrap();
         let port = Arc::new(OnceLock::from(Port::new(FeedId(0), shard)));
-        let endpoint = Arc::new(Endpoint::new(plan.clone(), port, Arc::default()));
+        let endpoint = Arc::new(WebhookEndpoint::new(plan.clone(), port, Arc::default()));
         let paths = RefCell::default();
         let take = || match inbox.take()? {
             ShardCommand::Input(Input::Worker(_, WorkerEvent::Http(id, event))) => {
@@ -220,7 +220,8 @@ mod tests {
         let runtime =
             Builder::new_current_thread().enable_time().build_local(LocalOptions::default());
         runtime.unwrap().block_on(async {
-            let (pending, connection) = (Pending::default(), Connection::new(&plan.listener));
+            let (pending, connection) =
+                (PendingRequests::default(), WebhookConnection::new(&plan.listener));
             // The first request fills the mailbox, and the second never gets in.
             for _ in 0..2 {
                 let reserved =

@@ -7,11 +7,11 @@ use hyper::HeaderMap;
 use hyper::body::Body as _;
 use hyper::header::{HeaderName, HeaderValue};
 
-use super::credentials::Credentials;
+use super::credentials::RequiredCredentials;
 use super::reply::slack_challenge;
-use super::signature::Verifier;
+use super::signature::SignatureVerifier;
 use crate::config::AdminToken;
-use crate::config::http::signature::{Encoding, Scheme, SignaturePlan};
+use crate::config::http::signature::{Scheme, SignatureEncoding, SignaturePlan};
 use crate::time::UnixMicros;
 
 const NOW: UnixMicros = UnixMicros(1_700_000_000_000_000);
@@ -35,8 +35,14 @@ pub(crate) fn request(data: &[u8]) -> bool {
         }
     }
     let mut is_accepted = false;
-    let basic = Credentials { basic: Some(AdminToken::new("u:p")), ..Credentials::default() };
-    let bearer = Credentials { token: Some(AdminToken::new("secret")), ..Credentials::default() };
+    let basic = RequiredCredentials {
+        basic: Some(AdminToken::new("u:p")),
+        ..RequiredCredentials::default()
+    };
+    let bearer = RequiredCredentials {
+        token: Some(AdminToken::new("secret")),
+        ..RequiredCredentials::default()
+    };
     for (credentials, end) in [(basic, " dTpw"), (bearer, " secret")] {
         if credentials.check(&headers).is_ok() {
             assert!(String::from_utf8_lossy(proof).trim_end_matches('=').ends_with(end));
@@ -46,12 +52,12 @@ pub(crate) fn request(data: &[u8]) -> bool {
     let (header, replay_window) = (HeaderName::from_static(PROOFS[1]), Duration::from_secs(300));
     // With one key, what one scheme signs would be a valid body in another.
     for (key, scheme) in [
-        ("0", Scheme::Body { header, prefix: None, encoding: Encoding::Hex }),
+        ("0", Scheme::Body { header, prefix: None, encoding: SignatureEncoding::Hex }),
         ("1", Scheme::Stripe { replay_window }),
         ("2", Scheme::StandardWebhooks { replay_window }),
         ("3", Scheme::Slack { replay_window }),
     ] {
-        let verifier = Verifier::new(&SignaturePlan { scheme, key: key.into() });
+        let verifier = SignatureVerifier::new(&SignaturePlan { scheme, key: key.into() });
         if verifier.claim(&headers, NOW).and_then(|claim| claim.verify(body)).is_ok() {
             assert_eq!(body, b"a=1");
             is_accepted = true;

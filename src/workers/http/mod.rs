@@ -34,15 +34,15 @@ use socket2::{Domain, Socket, Type};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use self::endpoint::Endpoint;
+use self::endpoint::WebhookEndpoint;
 use self::exchange::PortCell;
-use self::paths::Paths;
-use self::server::{Message, Server};
+use self::paths::EndpointPaths;
+use self::server::{ListenerMessage, WebhookServer};
 use super::Port;
 use crate::admin::requests::RequestCounts;
 use crate::batch::SourceKey;
 use crate::config::http::HttpPlan;
-use crate::config::http::listener::{Address, ListenerPlan};
+use crate::config::http::listener::{ListenAddress, ListenerPlan};
 use crate::config::{Config, RoutedPlan};
 use crate::ingest::worker_io::WorkerRequest;
 use crate::shard::mailbox::WorkerHandle;
@@ -53,15 +53,15 @@ const BACKLOG: i32 = 1024;
 /// Every listener of the daemon. To drop it after the shards writes the last replies.
 #[derive(Default)]
 pub(crate) struct Listeners {
-    all: Vec<Listener>,
+    all: Vec<WebhookListener>,
     /// The requests of a source that is about to start wait for it.
     is_reloading: bool,
 }
 
 /// One address. To drop it ends the thread, which frees the address.
-struct Listener {
+struct WebhookListener {
     plan: ListenerPlan,
-    inbox: UnboundedSender<Message>,
+    inbox: UnboundedSender<ListenerMessage>,
     /// The port of each source. It is closed once the source has been removed from its shard.
     sources: BTreeMap<SourceKey, PortCell>,
     thread: Option<JoinHandle<()>>,
@@ -80,7 +80,7 @@ impl Listeners {
             if self.all.iter().any(|listener| listener.suits(sources[0])) {
                 continue;
             }
-            match Listener::start(&sources, counts, self.is_reloading) {
+            match WebhookListener::start(&sources, counts, self.is_reloading) {
                 Ok(listener) => self.all.push(listener),
                 Err(why) => {
                     failed.extend(sources.iter().map(|it| (it.key.clone(), why.to_string())))
@@ -106,7 +106,7 @@ impl Listeners {
         self.is_reloading = true;
         for source in stopped {
             if let Some((_, inbox)) = self.find(source) {
-                let _ = inbox.send(Message::Restart(source.clone()));
+                let _ = inbox.send(ListenerMessage::Restart(source.clone()));
             }
         }
     }
@@ -114,7 +114,7 @@ impl Listeners {
     /// Every source that could start is connected.
     pub fn end_reload(&mut self) {
         self.is_reloading = false;
-        self.all.iter().for_each(|listener| listener.send(Message::Reloaded));
+        self.all.iter().for_each(|listener| listener.send(ListenerMessage::Reloaded));
     }
 
     /// Connects a source to its listener.
@@ -125,8 +125,8 @@ impl Listeners {
         // A request gets at most two replies, which bounds the channel.
         Box::new(move |request| {
             let message = match request {
-                WorkerRequest::Http(id, reply) => Message::Reply(id, reply),
-                WorkerRequest::Listener(update) => Message::Update(source.clone(), update),
+                WorkerRequest::Http(id, reply) => ListenerMessage::Reply(id, reply),
+                WorkerRequest::Listener(update) => ListenerMessage::Update(source.clone(), update),
                 _ => return,
             };
             let _ = inbox.send(message);
@@ -139,11 +139,11 @@ impl Listeners {
             && let Some(port) = cell.get()
         {
             port.close();
-            let _ = inbox.send(Message::Disconnect(port.feed));
+            let _ = inbox.send(ListenerMessage::Disconnect(port.feed));
         }
     }
 
-    fn find(&self, source: &SourceKey) -> Option<(&PortCell, &UnboundedSender<Message>)> {
+    fn find(&self, source: &SourceKey) -> Option<(&PortCell, &UnboundedSender<ListenerMessage>)> {
         self.all.iter().find_map(|listener| Some((listener.sources.get(source)?, &listener.inbox)))
     }
 }
@@ -151,16 +151,16 @@ impl Listeners {
 impl Drop for Listeners {
     /// The listeners write their last replies at the same time.
     fn drop(&mut self) {
-        self.all.iter().for_each(|listener| listener.send(Message::Stop));
+        self.all.iter().for_each(|listener| listener.send(ListenerMessage::Stop));
     }
 }
 
-impl Listener {
+impl WebhookListener {
     fn start(
         sources: &[&Arc<HttpPlan>],
         counts: &RequestCounts,
         is_reloading: bool,
-    ) -> io::Result<Listener> {
+    ) -> io::Result<WebhookListener> {
         let plan = sources[0].listener.clone();
         let tls = plan.tls.as_ref().map(tls::load).transpose().map_err(io::Error::other)?;
         let socket = bind(&plan).map_err(|error| {
@@ -170,9 +170,13 @@ impl Listener {
         })?;
         let address = socket.local_addr()?;
         let (sender, inbox) = unbounded_channel();
-        let mut listener =
-            Listener { plan: plan.clone(), inbox: sender, sources: BTreeMap::new(), thread: None };
-        let mut paths = Paths::default();
+        let mut listener = WebhookListener {
+            plan: plan.clone(),
+            inbox: sender,
+            sources: BTreeMap::new(),
+            thread: None,
+        };
+        let mut paths = EndpointPaths::default();
         for &source in sources {
             paths.add(listener.register(source, counts), is_reloading);
             tracing::info!(source = %source.key, %address, tls = tls.is_some(), "webhook listener");
@@ -190,7 +194,7 @@ impl Listener {
             match parts {
                 Ok((runtime, socket)) => {
                     drop(failure);
-                    runtime.block_on(Server::new(plan, tls, paths).run(socket, inbox));
+                    runtime.block_on(WebhookServer::new(plan, tls, paths).run(socket, inbox));
                 }
                 Err(error) => drop(failure.send(error)),
             }
@@ -214,12 +218,12 @@ impl Listener {
                 self.sources.insert(source.key.clone(), cell);
             } else {
                 let endpoint = self.register(source, counts);
-                self.send(Message::Add(Box::new(endpoint)));
+                self.send(ListenerMessage::Add(Box::new(endpoint)));
             }
         }
-        old.into_keys().for_each(|source| self.send(Message::Remove(source)));
+        old.into_keys().for_each(|source| self.send(ListenerMessage::Remove(source)));
         match self.plan.tls.as_ref().map(tls::load) {
-            Some(Ok(tls)) => self.send(Message::Tls(tls)),
+            Some(Ok(tls)) => self.send(ListenerMessage::Tls(tls)),
             Some(Err(why)) => {
                 let address = &self.plan.address;
                 tracing::warn!(%address, why, "a webhook listener keeps its earlier certificate");
@@ -228,21 +232,21 @@ impl Listener {
         }
     }
 
-    fn register(&mut self, source: &Arc<HttpPlan>, counts: &RequestCounts) -> Endpoint {
+    fn register(&mut self, source: &Arc<HttpPlan>, counts: &RequestCounts) -> WebhookEndpoint {
         let (port, counts) = (PortCell::default(), counts.get(&source.key).cloned());
         self.sources.insert(source.key.clone(), port.clone());
-        Endpoint::new(source.clone(), port, counts.unwrap_or_default())
+        WebhookEndpoint::new(source.clone(), port, counts.unwrap_or_default())
     }
 
-    fn send(&self, message: Message) {
+    fn send(&self, message: ListenerMessage) {
         // It fails only if the thread has ended.
         let _ = self.inbox.send(message);
     }
 }
 
-impl Drop for Listener {
+impl Drop for WebhookListener {
     fn drop(&mut self) {
-        self.send(Message::Stop);
+        self.send(ListenerMessage::Stop);
         // After a panic of that thread the daemon is stopping.
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -260,8 +264,8 @@ pub(crate) fn by_address(config: &Config) -> impl Iterator<Item = Vec<&Arc<HttpP
 /// Listens on the address of `plan`; for a host name, on the first address that it resolves to.
 pub(crate) fn bind(plan: &ListenerPlan) -> io::Result<TcpListener> {
     let address: SocketAddr = match &plan.address {
-        Address::Ip(address) => *address,
-        Address::Name(host, port) => {
+        ListenAddress::Ip(address) => *address,
+        ListenAddress::Name(host, port) => {
             (host.as_str(), *port).to_socket_addrs()?.next().ok_or(io::ErrorKind::NotFound)?
         }
     };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use tokio::sync::Notify;
 
-use super::endpoint::Endpoint;
+use super::endpoint::WebhookEndpoint;
 use super::reply::{self, Rejection, Response};
 use crate::batch::SourceKey;
 use crate::ingest::http::ListenerUpdate;
@@ -19,17 +19,17 @@ use crate::ingest::http::ListenerUpdate;
 const SECRET_PREFIX: &str = "/e/";
 
 #[derive(Default)]
-pub(super) struct Paths {
-    named: HashMap<String, Arc<Endpoint>>,
+pub(super) struct EndpointPaths {
+    named: HashMap<String, Arc<WebhookEndpoint>>,
     /// By id. The standard hasher is keyed, so the time of a lookup reveals no part of an id.
-    secret: std::collections::HashMap<String, Arc<Endpoint>>,
-    sources: HashMap<SourceKey, SourceState>,
+    secret: std::collections::HashMap<String, Arc<WebhookEndpoint>>,
+    sources: HashMap<SourceKey, EndpointState>,
     /// Wakes the requests in [`wait_while`].
     changed: Arc<Notify>,
 }
 
-struct SourceState {
-    endpoint: Arc<Endpoint>,
+struct EndpointState {
+    endpoint: Arc<WebhookEndpoint>,
     /// It will report secret paths, and has not yet.
     is_loading: bool,
     is_serving: bool,
@@ -37,15 +37,15 @@ struct SourceState {
     is_restarting: bool,
 }
 
-impl Paths {
+impl EndpointPaths {
     /// Adds a source, in place of an earlier one with its key.
-    pub fn add(&mut self, endpoint: Endpoint, is_restarting: bool) {
+    pub fn add(&mut self, endpoint: WebhookEndpoint, is_restarting: bool) {
         let key = endpoint.plan.key.clone();
         self.remove(&key);
         let endpoint = Arc::new(endpoint);
         self.named.extend(endpoint.plan.path.clone().map(|path| (path, endpoint.clone())));
         let is_loading = endpoint.plan.has_endpoints();
-        let state = SourceState { endpoint, is_loading, is_serving: false, is_restarting };
+        let state = EndpointState { endpoint, is_loading, is_serving: false, is_restarting };
         self.sources.insert(key, state);
     }
 
@@ -65,13 +65,13 @@ impl Paths {
     }
 
     /// The endpoint of the source's present configuration.
-    pub fn of_source(&self, source: &SourceKey) -> Option<Arc<Endpoint>> {
+    pub fn of_source(&self, source: &SourceKey) -> Option<Arc<WebhookEndpoint>> {
         self.sources.get(source).map(|state| state.endpoint.clone())
     }
 
     /// How long a request may wait for secret paths, if some are about to be reported.
     pub fn loading_timeout(&self) -> Option<Duration> {
-        let starts = |it: &&SourceState| it.is_restarting || it.endpoint.port().is_some();
+        let starts = |it: &&EndpointState| it.is_restarting || it.endpoint.port().is_some();
         let loading = self.sources.values().filter(|it| it.is_loading).filter(starts);
         loading.map(|it| it.endpoint.plan.ack_timeout).max()
     }
@@ -106,7 +106,7 @@ impl Paths {
     }
 
     /// An unknown, a revoked and an expired endpoint get the same rejection.
-    pub fn find(&self, path: &str) -> Result<Arc<Endpoint>, Rejection> {
+    pub fn find(&self, path: &str) -> Result<Arc<WebhookEndpoint>, Rejection> {
         if let Some(endpoint) = self.named.get(path) {
             return Ok(endpoint.clone());
         }
@@ -133,7 +133,10 @@ impl Paths {
 }
 
 /// Waits until `holds` is false. Only the listener's thread changes the paths.
-pub(super) async fn wait_while(paths: &RefCell<Paths>, holds: impl Fn(&Paths) -> bool) {
+pub(super) async fn wait_while(
+    paths: &RefCell<EndpointPaths>,
+    holds: impl Fn(&EndpointPaths) -> bool,
+) {
     let changed = paths.borrow().changed.clone();
     while holds(&paths.borrow()) {
         changed.notified().await;

@@ -10,17 +10,17 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 use tokio::task::AbortHandle;
 
-use super::connection::{Connection, Phase};
+use super::connection::{ConnectionPhase, WebhookConnection};
 
-pub(super) struct Pool {
+pub(super) struct ConnectionPool {
     capacity: usize,
     next_id: Cell<u64>,
-    open: RefCell<HashMap<u64, (Rc<Connection>, AbortHandle)>>,
+    open: RefCell<HashMap<u64, (Rc<WebhookConnection>, AbortHandle)>>,
 }
 
-impl Pool {
-    pub fn new(capacity: usize) -> Rc<Pool> {
-        Rc::new(Pool { capacity, next_id: Cell::new(0), open: RefCell::default() })
+impl ConnectionPool {
+    pub fn new(capacity: usize) -> Rc<ConnectionPool> {
+        Rc::new(ConnectionPool { capacity, next_id: Cell::new(0), open: RefCell::default() })
     }
 
     /// Whether another connection fits, if need be after closing one.
@@ -33,14 +33,14 @@ impl Pool {
         let mut open = self.open.borrow_mut();
         let waiting = open.iter().filter_map(|(id, (connection, _))| {
             let (phase, since) = connection.phase();
-            (phase != Phase::Submitted).then_some((since, *id))
+            (phase != ConnectionPhase::Submitted).then_some((since, *id))
         });
         let oldest = waiting.min().and_then(|(_, id)| open.remove(&id));
         oldest.map(|(_, task)| task.abort()).is_some()
     }
 
     /// Runs `serve` as the task of `connection`.
-    pub fn spawn(self: &Rc<Self>, connection: Rc<Connection>, serve: impl Future + 'static) {
+    pub fn spawn(self: &Rc<Self>, connection: Rc<WebhookConnection>, serve: impl Future + 'static) {
         let (pool, id) = (self.clone(), self.next_id.replace(self.next_id.get() + 1));
         let task = tokio::task::spawn_local(async move {
             serve.await;
@@ -51,7 +51,8 @@ impl Pool {
 
     /// Whether a submitted request has no reply on the wire yet.
     pub fn owes_replies(&self) -> bool {
-        let is_owed = |phase| matches!(phase, Phase::Submitted | Phase::Replying);
+        let is_owed =
+            |phase| matches!(phase, ConnectionPhase::Submitted | ConnectionPhase::Replying);
         self.open.borrow().values().any(|(connection, _)| is_owed(connection.phase().0))
     }
 }

@@ -23,11 +23,11 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 
-use super::connection::{Connection, Observed, Phase};
-use super::endpoint::Endpoint;
-use super::exchange::Pending;
-use super::paths::{Paths, wait_while};
-use super::pool::Pool;
+use super::connection::{ConnectionPhase, Observed, WebhookConnection};
+use super::endpoint::WebhookEndpoint;
+use super::exchange::PendingRequests;
+use super::paths::{EndpointPaths, wait_while};
+use super::pool::ConnectionPool;
 use super::reply::{Rejection, Response};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::http::listener::ListenerPlan;
@@ -49,16 +49,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What other threads send to a listener.
-pub(super) enum Message {
+pub(super) enum ListenerMessage {
     Reply(u64, HttpReply),
     Update(SourceKey, ListenerUpdate),
     /// This feed has been removed, so every reply of it is in front of this message.
     Disconnect(FeedId),
-    /// A reload is about to stop this source. Its requests wait until [`Message::Reloaded`].
+    /// A reload is about to stop this source. Its requests wait until
+    /// [`ListenerMessage::Reloaded`].
     Restart(SourceKey),
     Reloaded,
     /// From a reload, which is about to start the source.
-    Add(Box<Endpoint>),
+    Add(Box<WebhookEndpoint>),
     Remove(SourceKey),
     /// The certificate for new connections.
     Tls(TlsAcceptor),
@@ -68,44 +69,58 @@ pub(super) enum Message {
 
 /// The other end of a connection.
 #[derive(Clone, Copy)]
-struct Peer {
+struct RemotePeer {
     address: IpAddr,
     /// The connection is beyond `max_connections`.
     is_surplus: bool,
 }
 
-pub(super) struct Server {
+pub(super) struct WebhookServer {
     plan: ListenerPlan,
     tls: RefCell<Option<TlsAcceptor>>,
-    paths: RefCell<Paths>,
-    pending: Pending,
-    connections: Rc<Pool>,
+    paths: RefCell<EndpointPaths>,
+    pending: PendingRequests,
+    connections: Rc<ConnectionPool>,
 }
 
-impl Server {
-    pub fn new(plan: ListenerPlan, tls: Option<TlsAcceptor>, paths: Paths) -> Rc<Server> {
-        let (paths, pending) = (RefCell::new(paths), Pending::default());
-        let connections = Pool::new(plan.max_connections);
-        Rc::new(Server { plan, tls: RefCell::new(tls), paths, pending, connections })
+impl WebhookServer {
+    pub fn new(
+        plan: ListenerPlan,
+        tls: Option<TlsAcceptor>,
+        paths: EndpointPaths,
+    ) -> Rc<WebhookServer> {
+        let (paths, pending) = (RefCell::new(paths), PendingRequests::default());
+        let connections = ConnectionPool::new(plan.max_connections);
+        Rc::new(WebhookServer { plan, tls: RefCell::new(tls), paths, pending, connections })
     }
 
-    /// Serves until [`Message::Stop`], and then until the replies are written.
-    pub async fn run(self: Rc<Self>, socket: TcpListener, mut inbox: UnboundedReceiver<Message>) {
+    /// Serves until [`ListenerMessage::Stop`], and then until the replies are written.
+    pub async fn run(
+        self: Rc<Self>,
+        socket: TcpListener,
+        mut inbox: UnboundedReceiver<ListenerMessage>,
+    ) {
         let accepting = spawn_local(self.clone().accept_all(socket));
         // A task, since the runtime polls for I/O before each turn of its main future.
         let server = self.clone();
         let dispatching = spawn_local(async move {
             while let Some(message) = inbox.recv().await {
                 match message {
-                    Message::Reply(id, reply) => server.pending.handle_reply(id, reply),
-                    Message::Update(source, it) => server.paths.borrow_mut().update(&source, it),
-                    Message::Disconnect(feed) => server.pending.fail_feed(feed),
-                    Message::Restart(source) => server.paths.borrow_mut().begin_restart(&source),
-                    Message::Reloaded => server.paths.borrow_mut().end_restarts(),
-                    Message::Add(endpoint) => server.paths.borrow_mut().add(*endpoint, true),
-                    Message::Remove(source) => server.paths.borrow_mut().remove(&source),
-                    Message::Tls(tls) => *server.tls.borrow_mut() = Some(tls),
-                    Message::Stop => break,
+                    ListenerMessage::Reply(id, reply) => server.pending.handle_reply(id, reply),
+                    ListenerMessage::Update(source, it) => {
+                        server.paths.borrow_mut().update(&source, it)
+                    }
+                    ListenerMessage::Disconnect(feed) => server.pending.fail_feed(feed),
+                    ListenerMessage::Restart(source) => {
+                        server.paths.borrow_mut().begin_restart(&source)
+                    }
+                    ListenerMessage::Reloaded => server.paths.borrow_mut().end_restarts(),
+                    ListenerMessage::Add(endpoint) => {
+                        server.paths.borrow_mut().add(*endpoint, true)
+                    }
+                    ListenerMessage::Remove(source) => server.paths.borrow_mut().remove(&source),
+                    ListenerMessage::Tls(tls) => *server.tls.borrow_mut() = Some(tls),
+                    ListenerMessage::Stop => break,
                 }
             }
         });
@@ -120,15 +135,15 @@ impl Server {
     }
 
     async fn accept_all(self: Rc<Self>, socket: TcpListener) {
-        let surplus = Pool::new(MAX_SURPLUS_CONNECTIONS);
+        let surplus = ConnectionPool::new(MAX_SURPLUS_CONNECTIONS);
         let mut next_log = Instant::now();
         loop {
             match socket.accept().await {
                 Ok((stream, from)) => {
                     let is_surplus = !self.connections.make_room() && surplus.make_room();
                     let pool = if is_surplus { &surplus } else { &self.connections };
-                    let connection = Rc::new(Connection::new(&self.plan));
-                    let peer = Peer { address: from.ip(), is_surplus };
+                    let connection = Rc::new(WebhookConnection::new(&self.plan));
+                    let peer = RemotePeer { address: from.ip(), is_surplus };
                     let serve = self.clone().serve(stream, connection.clone(), peer);
                     pool.spawn(connection, serve);
                 }
@@ -150,7 +165,12 @@ impl Server {
     }
 
     /// Errors of a connection are not logged: any client could repeat them at will.
-    async fn serve(self: Rc<Self>, mut stream: TcpStream, connection: Rc<Connection>, peer: Peer) {
+    async fn serve(
+        self: Rc<Self>,
+        mut stream: TcpStream,
+        connection: Rc<WebhookConnection>,
+        peer: RemotePeer,
+    ) {
         let _ = stream.set_nodelay(true);
         let served = connection.supervise(async {
             let tls = self.tls.borrow().clone();
@@ -160,7 +180,7 @@ impl Server {
             // Boxed, so that a connection without TLS does not pay for the size of its state.
             Box::pin(async {
                 if let Ok(stream) = tls.accept(&mut stream).await {
-                    connection.enter(Phase::Head);
+                    connection.enter(ConnectionPhase::Head);
                     self.serve_http(stream, &connection, peer).await;
                 }
             })
@@ -168,7 +188,7 @@ impl Server {
         });
         if served.await.is_some() {
             // To close a socket with unread input resets it, which can destroy the last reply.
-            let deadline = connection.enter(Phase::Idle) + LINGER;
+            let deadline = connection.enter(ConnectionPhase::Idle) + LINGER;
             connection.until(deadline, discard_input(&mut stream)).await;
         }
     }
@@ -176,8 +196,8 @@ impl Server {
     async fn serve_http(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        connection: &Connection,
-        peer: Peer,
+        connection: &WebhookConnection,
+        peer: RemotePeer,
     ) {
         let service = service_fn(|request| self.answer(request, connection, peer));
         let _ = http1::Builder::new()
@@ -192,20 +212,24 @@ impl Server {
     }
 
     /// The endpoint of a path. A secret one may belong to a source that is about to report it.
-    async fn find(&self, path: &str, connection: &Connection) -> Result<Arc<Endpoint>, Rejection> {
+    async fn find(
+        &self,
+        path: &str,
+        connection: &WebhookConnection,
+    ) -> Result<Arc<WebhookEndpoint>, Rejection> {
         let found = self.paths.borrow().find(path);
         let Err(Rejection::Unavailable(_)) = found else { return found };
         let Some(timeout) = self.paths.borrow().loading_timeout() else { return found };
         let loaded = wait_while(&self.paths, |paths| paths.loading_timeout().is_some());
-        connection.until(connection.enter(Phase::Body) + timeout, loaded).await;
+        connection.until(connection.enter(ConnectionPhase::Body) + timeout, loaded).await;
         self.paths.borrow().find(path)
     }
 
     async fn answer(
         &self,
         request: Request<Incoming>,
-        connection: &Connection,
-        peer: Peer,
+        connection: &WebhookConnection,
+        peer: RemotePeer,
     ) -> Result<Response, Infallible> {
         let (head, body) = request.into_parts();
         let mut unread = Some(body).filter(|body| !body.is_end_stream());
@@ -234,13 +258,13 @@ impl Server {
         if let Some(endpoint) = endpoint {
             endpoint.counts.add(response.status().as_u16());
         }
-        connection.enter(Phase::Replying);
+        connection.enter(ConnectionPhase::Replying);
         Ok(response)
     }
 
     /// Makes a refusal visible. The path is left out, because it may be a secret.
     #[cold]
-    fn record(&self, endpoint: Option<&Endpoint>, rejection: &Rejection, peer: IpAddr) {
+    fn record(&self, endpoint: Option<&WebhookEndpoint>, rejection: &Rejection, peer: IpAddr) {
         let (address, peer) = (&self.plan.address, peer.to_canonical());
         match endpoint {
             Some(endpoint) => endpoint.counts.refuse(wall(), rejection.reason(), || {

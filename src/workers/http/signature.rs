@@ -19,7 +19,7 @@ use ring::hmac;
 use subtle::{Choice, ConstantTimeEq};
 
 use super::reply::Rejection;
-use crate::config::http::signature::{Encoding, GITHUB_PREFIX, Scheme, SignaturePlan};
+use crate::config::http::signature::{GITHUB_PREFIX, Scheme, SignatureEncoding, SignaturePlan};
 use crate::time::UnixMicros;
 
 type Tag = Vec<u8>;
@@ -28,25 +28,25 @@ const STANDARD_HEADERS: [&str; 3] = ["webhook-id", "webhook-timestamp", "webhook
 const SVIX_HEADERS: [&str; 3] = ["svix-id", "svix-timestamp", "svix-signature"];
 
 /// The scheme and the key of one source.
-pub(super) struct Verifier {
+pub(super) struct SignatureVerifier {
     scheme: Scheme,
     key: hmac::Key,
 }
 
 /// The signatures that a request carries, and the HMAC of the text in front of its body.
-pub(super) struct Claim {
+pub(super) struct SignatureClaim {
     hmac: hmac::Context,
     /// Several while the sender rotates its secret. The header size bounds their number.
     tags: Vec<Tag>,
 }
 
-impl Verifier {
-    pub fn new(plan: &SignaturePlan) -> Verifier {
+impl SignatureVerifier {
+    pub fn new(plan: &SignaturePlan) -> SignatureVerifier {
         let algorithm = match plan.scheme {
             Scheme::BodySha1 { .. } => hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             _ => hmac::HMAC_SHA256,
         };
-        Verifier { scheme: plan.scheme.clone(), key: hmac::Key::new(algorithm, &plan.key) }
+        SignatureVerifier { scheme: plan.scheme.clone(), key: hmac::Key::new(algorithm, &plan.key) }
     }
 
     pub fn is_slack(&self) -> bool {
@@ -54,7 +54,7 @@ impl Verifier {
     }
 
     /// Parses the signature headers and checks their timestamp against `now`.
-    pub fn claim(&self, headers: &HeaderMap, now: UnixMicros) -> Result<Claim, Rejection> {
+    pub fn claim(&self, headers: &HeaderMap, now: UnixMicros) -> Result<SignatureClaim, Rejection> {
         let mut hmac = hmac::Context::with_key(&self.key);
         let mut sign = |parts: &[&str]| parts.iter().for_each(|part| hmac.update(part.as_bytes()));
         let (name, mut tags): (&str, Vec<Tag>) = match &self.scheme {
@@ -71,7 +71,10 @@ impl Verifier {
             }
             Scheme::BodySha1 { header, prefix } => {
                 let value = text(headers, header.as_str())?.strip_prefix(prefix.as_str());
-                (header.as_str(), Vec::from_iter(value.and_then(|tag| decode(tag, Encoding::Hex))))
+                (
+                    header.as_str(),
+                    Vec::from_iter(value.and_then(|tag| decode(tag, SignatureEncoding::Hex))),
+                )
             }
             Scheme::Stripe { replay_window } => {
                 let name = "stripe-signature";
@@ -80,7 +83,8 @@ impl Verifier {
                 let time = time.unwrap_or_default();
                 check_timestamp(time, *replay_window, now)?;
                 sign(&[time, "."]);
-                let tags = items.filter_map(|tag| decode(tag.strip_prefix("v1=")?, Encoding::Hex));
+                let tags = items
+                    .filter_map(|tag| decode(tag.strip_prefix("v1=")?, SignatureEncoding::Hex));
                 (name, tags.collect())
             }
             Scheme::StandardWebhooks { replay_window } => {
@@ -91,8 +95,8 @@ impl Verifier {
                 check_timestamp(time, *replay_window, now)?;
                 sign(&[id, ".", time, "."]);
                 let tags = text(headers, name)?.split(' ');
-                let tags =
-                    tags.filter_map(|tag| decode(tag.strip_prefix("v1,")?, Encoding::Base64));
+                let tags = tags
+                    .filter_map(|tag| decode(tag.strip_prefix("v1,")?, SignatureEncoding::Base64));
                 (name, tags.collect())
             }
             Scheme::Slack { replay_window } => {
@@ -101,18 +105,18 @@ impl Verifier {
                 check_timestamp(time, *replay_window, now)?;
                 sign(&["v0:", time, ":"]);
                 let tag = text(headers, name)?.strip_prefix("v0=");
-                (name, Vec::from_iter(tag.and_then(|tag| decode(tag, Encoding::Hex))))
+                (name, Vec::from_iter(tag.and_then(|tag| decode(tag, SignatureEncoding::Hex))))
             }
         };
         tags.retain(|tag| tag.len() == self.key.algorithm().digest_algorithm().output_len());
         if tags.is_empty() {
             return Err(Rejection::Signature(format!("the header {name} holds no signature")));
         }
-        Ok(Claim { hmac, tags })
+        Ok(SignatureClaim { hmac, tags })
     }
 }
 
-impl Claim {
+impl SignatureClaim {
     /// Compares every signature with the right one, in constant time.
     pub fn verify(mut self, body: &[u8]) -> Result<(), Rejection> {
         self.hmac.update(body);
@@ -144,10 +148,10 @@ fn check_timestamp(time: &str, window: Duration, now: UnixMicros) -> Result<(), 
     Err(Rejection::Signature(why))
 }
 
-fn decode(text: &str, encoding: Encoding) -> Option<Tag> {
+fn decode(text: &str, encoding: SignatureEncoding) -> Option<Tag> {
     match encoding {
-        Encoding::Base64 => STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok(),
-        Encoding::Hex => {
+        SignatureEncoding::Base64 => STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok(),
+        SignatureEncoding::Hex => {
             let digit = |byte: &u8| char::from(*byte).to_digit(16);
             let byte =
                 |pair: &[u8]| u8::try_from(digit(&pair[0])? << 4 | digit(pair.get(1)?)?).ok();
@@ -181,11 +185,16 @@ mod tests {
             (HeaderName::from_static(name), value.parse().expect("a header value"))
         };
         let headers = headers.iter().map(header).collect();
-        let claim = Verifier::new(plan).claim(&headers, UnixMicros(at * 1_000_000));
+        let claim = SignatureVerifier::new(plan).claim(&headers, UnixMicros(at * 1_000_000));
         claim.and_then(|claim| claim.verify(body.as_bytes())).is_ok()
     }
 
-    fn body_accepts(prefix: Option<&str>, encoding: Encoding, value: &str, body: &str) -> bool {
+    fn body_accepts(
+        prefix: Option<&str>,
+        encoding: SignatureEncoding,
+        value: &str,
+        body: &str,
+    ) -> bool {
         let (header, prefix) = (HeaderName::from_static("x-s"), prefix.map(str::to_owned));
         let scheme = Scheme::Body { header, prefix, encoding };
         let plan = SignaturePlan { scheme, key: "It's a Secret to Everybody".into() };
@@ -214,7 +223,8 @@ mod tests {
     #[test]
     fn a_signature_of_the_body_needs_its_prefix_and_encoding() {
         let (prefixed, body) = (format!("sha256={GITHUB}"), "Hello, World!");
-        let github = |value: &str, body| body_accepts(Some("sha256="), Encoding::Hex, value, body);
+        let github =
+            |value: &str, body| body_accepts(Some("sha256="), SignatureEncoding::Hex, value, body);
         assert!(github(&prefixed, body));
         assert!(github(&format!("sha256={}", GITHUB.to_uppercase()), body));
         assert!(!github(&prefixed, "Hello, World!\n"));
@@ -223,11 +233,11 @@ mod tests {
         {
             assert!(!github(wrong, body), "{wrong}");
         }
-        assert!(body_accepts(None, Encoding::Hex, GITHUB, body));
-        assert!(body_accepts(None, Encoding::Hex, &prefixed, body));
+        assert!(body_accepts(None, SignatureEncoding::Hex, GITHUB, body));
+        assert!(body_accepts(None, SignatureEncoding::Hex, &prefixed, body));
         let base64 = "dXEH6g6yUJ/CESIczphLijdXC211hsIsRvQ3nIsEPhc=";
-        assert!(body_accepts(Some(""), Encoding::Base64, base64, body));
-        assert!(!body_accepts(Some(""), Encoding::Hex, base64, body));
+        assert!(body_accepts(Some(""), SignatureEncoding::Base64, base64, body));
+        assert!(!body_accepts(Some(""), SignatureEncoding::Hex, base64, body));
     }
 
     #[test]

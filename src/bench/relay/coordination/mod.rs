@@ -9,11 +9,11 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use self::takeover::{Fleet, Pauses};
-use super::{Bench, Brokers, Overrides, RUNS_WORTH, Setting, Shape, Who, wait_limit};
+use self::takeover::{DeliveryPauses, Fleet};
+use super::{Bench, Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, wait_limit};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, Spread, json_report, rounded, text_report};
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::bench::{finish, flags, machine, progress};
 use crate::cli::{Exit, report};
 use crate::config::{Config, CoordinationPlan, SystemSecrets};
@@ -55,7 +55,7 @@ pub(crate) struct CoordinationArgs {
 }
 
 /// A group of the benchmark's own. Its keys are deleted on drop.
-struct Group {
+struct BenchGroup {
     /// The table `[coordination]`.
     table: String,
     client: EtcdClient,
@@ -68,12 +68,13 @@ pub(crate) fn run(args: &CoordinationArgs) -> Exit {
 }
 
 fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
-    let waiter = Waiter::for_bench(wait_limit(args.messages) + Duration::from_secs(args.lease))?;
+    let waiter =
+        ConditionWaiter::for_bench(wait_limit(args.messages) + Duration::from_secs(args.lease))?;
     let [alone, coordinated] = rates(args, &waiter)?;
-    let (group, mut pauses) = (Group::open(args)?, Vec::new());
+    let (group, mut pauses) = (BenchGroup::open(args)?, Vec::new());
     let mut fleet = Fleet::start(&group, &waiter)?;
     for turn in 1..=args.runs {
-        let Pauses { restart, kill } = fleet.measure()?;
+        let DeliveryPauses { restart, kill } = fleet.measure()?;
         progress(args.json, format!("run {turn}: restart {restart:.2?}, kill {kill:.2?}"));
         pauses.push([restart, kill]);
     }
@@ -101,8 +102,8 @@ fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
 }
 
 /// Messages per second of one daemon without and with coordination.
-fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchError> {
-    let group = Group::open(args)?;
+fn rates(args: &CoordinationArgs, waiter: &ConditionWaiter) -> Result<[Spread; 2], BenchError> {
+    let group = BenchGroup::open(args)?;
     let bench = Bench {
         setting: Setting { shape: SHAPE, ..Setting::usual() },
         overrides: Overrides::default(),
@@ -121,7 +122,7 @@ fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchE
     let mut sides = [(0, "alone", ""), (1, "coordinated", &*group.table)];
     for turn in 1..=args.runs {
         for (side, name, tables) in sides {
-            let run = bench.measure_with(Who::Ours, &mut upstream, tables)?;
+            let run = bench.measure_with(CopierKind::Ours, &mut upstream, tables)?;
             progress(args.json, format!("run {turn} {}", run.line(name, SHAPE.size)));
             rates[side].push(run.rate());
         }
@@ -130,8 +131,8 @@ fn rates(args: &CoordinationArgs, waiter: &Waiter) -> Result<[Spread; 2], BenchE
     Ok(rates.map(Spread::of))
 }
 
-impl Group {
-    fn open(args: &CoordinationArgs) -> Result<Group, BenchError> {
+impl BenchGroup {
+    fn open(args: &CoordinationArgs) -> Result<BenchGroup, BenchError> {
         let table = format!(
             "[coordination]\netcd = [{}]\ngroup = \"tidegate-bench-{:08x}\"\nlease = \"{}s\"\n",
             toml::Value::from(&*args.etcd),
@@ -139,7 +140,7 @@ impl Group {
             args.lease,
         );
         let client = EtcdClient::connect(&plan(&table)?).map_err(|why| failure(&args.etcd, why))?;
-        let group = Group { table, client, url: args.etcd.clone() };
+        let group = BenchGroup { table, client, url: args.etcd.clone() };
         group.read().map(|_| group)
     }
 
@@ -148,7 +149,7 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for BenchGroup {
     fn drop(&mut self) {
         // Keys that cannot be deleted are recognizable by the group's name.
         let Ok(view) = self.read() else { return };

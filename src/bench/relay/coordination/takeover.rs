@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::Group;
-use crate::bench::client::Endpoint;
+use super::BenchGroup;
+use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::process::{Process, Signal, daemon_command};
 use crate::bench::scratch::Scratch;
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::coordination::store::LeaseId;
 use crate::loopback::{Message, Server, ServerOptions};
 
@@ -30,7 +30,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest times in which some partition got no message.
-pub(super) struct Pauses {
+pub(super) struct DeliveryPauses {
     pub restart: Duration,
     pub kill: Duration,
 }
@@ -41,8 +41,8 @@ pub(super) struct Fleet<'a> {
     /// Each member's configuration file, and the directory that holds it.
     homes: Vec<(PathBuf, Scratch)>,
     traffic: Traffic,
-    group: &'a Group,
-    waiter: &'a Waiter,
+    group: &'a BenchGroup,
+    waiter: &'a ConditionWaiter,
     kills: usize,
 }
 
@@ -58,7 +58,10 @@ struct Traffic {
 }
 
 impl<'a> Fleet<'a> {
-    pub fn start(group: &'a Group, waiter: &'a Waiter) -> Result<Fleet<'a>, BenchError> {
+    pub fn start(
+        group: &'a BenchGroup,
+        waiter: &'a ConditionWaiter,
+    ) -> Result<Fleet<'a>, BenchError> {
         let traffic = Traffic::new()?;
         let addresses = [&traffic.up, &traffic.down].map(Server::address);
         let home = |_| {
@@ -75,7 +78,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// Restarts every member, and then kills one.
-    pub fn measure(&mut self) -> Result<Pauses, BenchError> {
+    pub fn measure(&mut self) -> Result<DeliveryPauses, BenchError> {
         self.await_shares()?;
         self.traffic.take_longest_pause();
         for member in 0..MEMBERS {
@@ -89,7 +92,7 @@ impl<'a> Fleet<'a> {
         self.await_shares()?;
         let kill = self.traffic.take_longest_pause();
         self.spawn(victim)?;
-        Ok(Pauses { restart, kill })
+        Ok(DeliveryPauses { restart, kill })
     }
 
     /// Ends the writes, checks that each message was copied once, and stops the members.
@@ -215,8 +218,8 @@ pub(super) fn config(state_dir: &Path, [up, down]: [impl ToString; 2], table: &s
          [sources.bench]\nkind = \"iggy\"\nfrom = \"up\"\nto = \"down\"\n\
          include = [{{ stream = \"{STREAM}\", topic = \"{TOPIC}\" }}]\n",
         toml::Value::from(state_dir.display().to_string()),
-        Endpoint::local(up).config_table("up"),
-        Endpoint::local(down).config_table("down"),
+        ServerLogin::local(up).config_table("up"),
+        ServerLogin::local(down).config_table("down"),
         SETTLE.as_secs(),
     )
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use socket2::SockRef;
 
 use super::Site;
-use crate::bench::client::Endpoint;
+use crate::bench::client::ServerLogin;
 
 /// The most bytes of one read.
 const CHUNK: usize = 256 << 10;
@@ -17,15 +17,15 @@ const CHUNK: usize = 256 << 10;
 /// Accepts connections until it is dropped. A connection lasts until either side closes it.
 pub(in crate::bench::relay) struct Forwarder {
     /// The server as the copier reaches it.
-    pub endpoint: Endpoint,
+    pub endpoint: ServerLogin,
     listener: Arc<TcpListener>,
 }
 
 impl Forwarder {
-    pub fn start(site: &Site, server: &Endpoint) -> io::Result<Forwarder> {
+    pub fn start(site: &Site, server: &ServerLogin) -> io::Result<Forwarder> {
         let listener = Arc::new(site.namespace.run(|| TcpListener::bind((site.address, 0)))?);
         let mut endpoint =
-            Endpoint { address: listener.local_addr()?.to_string(), ..server.clone() };
+            ServerLogin { address: listener.local_addr()?.to_string(), ..server.clone() };
         if let (Some(tls), Some((host, _))) = (&mut endpoint.tls, server.address.rsplit_once(':')) {
             tls.domain.get_or_insert_with(|| host.trim_matches(['[', ']']).to_owned());
         }

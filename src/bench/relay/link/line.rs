@@ -27,19 +27,19 @@ const BURST: usize = 16;
 const IDLE: Duration = Duration::from_millis(50);
 
 /// The running thread.
-pub(super) struct Line {
-    shared: Arc<Shared>,
+pub(super) struct LineThread {
+    shared: Arc<LineState>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct LineState {
     is_ending: AtomicBool,
     carried_bytes: AtomicU64,
 }
 
 /// The packets on their way in one direction.
-struct Lane {
+struct PacketLane {
     path: Path,
     /// Each with the time of its arrival, which rises.
     packets: VecDeque<(Instant, Vec<u8>)>,
@@ -48,16 +48,16 @@ struct Lane {
     busy_until: Instant,
 }
 
-impl Line {
-    pub fn start(devices: [File; 2], path: Path) -> io::Result<Line> {
-        let shared = Arc::new(Shared::default());
+impl LineThread {
+    pub fn start(devices: [File; 2], path: Path) -> io::Result<LineThread> {
+        let shared = Arc::new(LineState::default());
         let of_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("link".to_owned()).spawn(move || {
             if let Err(error) = carry(&devices, path, &of_thread) {
                 complain(&format!("the link has failed: {error}"));
             }
         })?;
-        Ok(Line { shared, thread: Some(thread) })
+        Ok(LineThread { shared, thread: Some(thread) })
     }
 
     /// The bytes of all IP packets that were not dropped so far, in both directions.
@@ -66,7 +66,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for LineThread {
     fn drop(&mut self) {
         self.shared.is_ending.store(true, Ordering::Relaxed);
         // A panic of that thread has already been printed.
@@ -74,9 +74,9 @@ impl Drop for Line {
     }
 }
 
-impl Lane {
-    fn new(path: Path, now: Instant) -> Lane {
-        Lane { path, packets: VecDeque::new(), held_bytes: 0, busy_until: now }
+impl PacketLane {
+    fn new(path: Path, now: Instant) -> PacketLane {
+        PacketLane { path, packets: VecDeque::new(), held_bytes: 0, busy_until: now }
     }
 
     /// Returns the bytes that the packet takes on the wire, or 0 if it is dropped.
@@ -106,8 +106,8 @@ impl Lane {
 }
 
 /// Each lane carries what the device of the same index has sent.
-fn carry(devices: &[File; 2], path: Path, shared: &Shared) -> io::Result<()> {
-    let mut lanes = [(); 2].map(|()| Lane::new(path, Instant::now()));
+fn carry(devices: &[File; 2], path: Path, shared: &LineState) -> io::Result<()> {
+    let mut lanes = [(); 2].map(|()| PacketLane::new(path, Instant::now()));
     let (mut buffer, mut random) = (vec![0; VNET_HEADER + (64 << 10)], fastrand::Rng::new());
     while !shared.is_ending.load(Ordering::Relaxed) {
         let now = Instant::now();
@@ -116,7 +116,7 @@ fn carry(devices: &[File; 2], path: Path, shared: &Shared) -> io::Result<()> {
                 receiver.write_all(&packet)?;
             }
         }
-        let next = lanes.iter().filter_map(Lane::next_arrival).min();
+        let next = lanes.iter().filter_map(PacketLane::next_arrival).min();
         let pause = next.map_or(IDLE, |at| at.saturating_duration_since(Instant::now()).min(IDLE));
         wait_readable(devices, pause)?;
         for (lane, mut sender) in lanes.iter_mut().zip(devices) {
@@ -146,7 +146,7 @@ mod tests {
     fn arrivals(bits_per_second: Option<u64>) -> Vec<u128> {
         let path = Path { round_trip_millis: 80, loss_percent: 0.0, far: Far::Up, bits_per_second };
         let now = Instant::now();
-        let mut lane = Lane::new(path, now);
+        let mut lane = PacketLane::new(path, now);
         let carried: u64 = (0..100).map(|_| lane.push(now, vec![0; VNET_HEADER + 1_000])).sum();
         assert_eq!(carried, 1_000 * lane.packets.len() as u64);
         assert_eq!(lane.pop_arrived(now + Duration::from_millis(39)), None);

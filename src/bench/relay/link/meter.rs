@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::{FAR, Link};
+use super::{EmulatedLink, FAR};
 use crate::bench::figures::Spread;
 use crate::bench::joined;
 
@@ -29,7 +29,7 @@ pub(in crate::bench::relay) struct LinkUse {
 
 /// A measurement in progress.
 pub(in crate::bench::relay) struct Meter<'a> {
-    link: &'a Link,
+    link: &'a EmulatedLink,
     bytes_before: u64,
     neighbour: Option<Neighbour>,
 }
@@ -42,7 +42,7 @@ struct Neighbour {
 }
 
 impl Meter<'_> {
-    pub fn start(link: &Link) -> io::Result<Meter<'_>> {
+    pub fn start(link: &EmulatedLink) -> io::Result<Meter<'_>> {
         let neighbour =
             link.path.bits_per_second.map(|_| link.near.namespace.run(Neighbour::start));
         Ok(Meter {

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use socket2::SockRef;
 
 pub(super) use self::forwarder::Forwarder;
-use self::line::Line;
+use self::line::LineThread;
 pub(super) use self::meter::{LinkUse, Meter};
 use self::netns::{Namespace, create_tun};
 use crate::bench::error::BenchError;
@@ -119,13 +119,13 @@ pub(super) struct Site {
 }
 
 /// A link that carries packets until it is dropped.
-pub(super) struct Link {
+pub(super) struct EmulatedLink {
     pub path: Path,
     pub near: Site,
     far: Site,
     /// The path, and what the kernel runs it with, for reports.
     pub conditions: Value,
-    line: Line,
+    line: LineThread,
 }
 
 impl LinkOptions {
@@ -146,17 +146,17 @@ impl Path {
     }
 }
 
-impl Link {
+impl EmulatedLink {
     /// The first call must precede the process's other threads: see [`Namespace::create`].
-    pub fn open(path: Path, congestion: Congestion) -> Result<Link, BenchError> {
-        Link::build(path, congestion).map_err(BenchError::machine("cannot set up a link"))
+    pub fn open(path: Path, congestion: Congestion) -> Result<EmulatedLink, BenchError> {
+        EmulatedLink::build(path, congestion).map_err(BenchError::machine("cannot set up a link"))
     }
 
-    fn build(path: Path, congestion: Congestion) -> io::Result<Link> {
+    fn build(path: Path, congestion: Congestion) -> io::Result<EmulatedLink> {
         let congestion = name_of(congestion).unwrap_or_default();
         let (near, near_device) = create_end(NEAR, FAR, &congestion)?;
         let (far, far_device) = create_end(FAR, NEAR, &congestion)?;
-        let line = Line::start([near_device, far_device], path)?;
+        let line = LineThread::start([near_device, far_device], path)?;
         let listener = far.run(|| TcpListener::bind((FAR, 0)))?;
         let mut conditions = near.run(|| probe(&listener))?;
         conditions["round_trip_ms"] = path.round_trip_millis.into();
@@ -164,7 +164,13 @@ impl Link {
         conditions["bits_per_second"] = path.bits_per_second.into();
         conditions["far"] = name_of(path.far).into();
         let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
-        Ok(Link { path, near, far: Site { namespace: far, address: FAR }, conditions, line })
+        Ok(EmulatedLink {
+            path,
+            near,
+            far: Site { namespace: far, address: FAR },
+            conditions,
+            line,
+        })
     }
 
     /// The site of that server.

@@ -13,25 +13,26 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
-use self::report::Measured;
-use self::rows::{MESSAGES, Network, ROWS, Row, RowPeer};
-use super::figures::{Column, Figures};
-use super::link::{Congestion, Link};
+use self::report::MeasuredRow;
+use self::rows::{MESSAGES, MatrixRow, Network, ROWS, RowPeer};
+use super::figures::{RelayFigures, ReportColumn};
+use super::link::{Congestion, EmulatedLink};
 use super::payloads::Payloads;
 use super::side::sdk_program;
 use super::{
-    Bench, Brokers, Overrides, RelayArgs, Setting, Shape, Who, few, link_allowance, wait_limit,
+    Bench, Brokers, CopierKind, Overrides, RelayArgs, Setting, Shape, few, link_allowance,
+    wait_limit,
 };
-use crate::bench::client::{Client, Endpoint};
+use crate::bench::client::{BenchClient, ServerLogin};
 use crate::bench::error::BenchError;
 use crate::bench::figures::json_report;
-use crate::bench::wait::Waiter;
+use crate::bench::wait::ConditionWaiter;
 use crate::bench::{listed, machine};
 use crate::cli::report::complain;
 
 /// The value of `--matrix`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Rows {
+pub(crate) enum MatrixRows {
     /// Every row
     All,
     /// The rows without a link
@@ -43,29 +44,30 @@ pub(crate) enum Rows {
 /// Measures every row that can run here, and returns the report.
 pub(super) fn perform(
     args: &RelayArgs,
-    wanted: Rows,
+    wanted: MatrixRows,
     congestion: Congestion,
     events: &Payloads,
 ) -> Result<String, BenchError> {
     // A missing part fails now, and not after minutes of other rows.
     sdk_program()?;
-    let is_wanted =
-        |row: &Row| wanted == Rows::All || row.path().is_some() == (wanted == Rows::Distant);
-    let rows: Vec<Row> =
+    let is_wanted = |row: &MatrixRow| {
+        wanted == MatrixRows::All || row.path().is_some() == (wanted == MatrixRows::Distant)
+    };
+    let rows: Vec<MatrixRow> =
         ROWS.into_iter().filter(is_wanted).map(|row| row.with_events(events)).collect();
-    let open = |path| Link::open(path, congestion).map(Arc::new);
-    let no_link = match rows.iter().find_map(Row::path).map(open) {
-        Some(Err(error)) if wanted == Rows::Distant => return Err(error),
+    let open = |path| EmulatedLink::open(path, congestion).map(Arc::new);
+    let no_link = match rows.iter().find_map(MatrixRow::path).map(open) {
+        Some(Err(error)) if wanted == MatrixRows::Distant => return Err(error),
         trial => trial.and_then(Result::err).map(|error| error.to_string()),
     };
     args.up.iter().chain(&args.down).try_for_each(check_login)?;
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
     let large = args.messages.unwrap_or(MESSAGES);
-    let limit = |row: &Row| {
+    let limit = |row: &MatrixRow| {
         wait_limit(row.messages(large)) + link_allowance(row.path(), row.messages(large), row.size)
     };
-    let waiter = Waiter::for_bench(rows.iter().map(limit).max().unwrap_or_default())?;
+    let waiter = ConditionWaiter::for_bench(rows.iter().map(limit).max().unwrap_or_default())?;
     let (mut all, mut skipped) = (Vec::new(), Vec::new());
     for (number, &row) in (1..).zip(&rows) {
         let title = format!("row {number} of {}: {}", rows.len(), row.work());
@@ -85,18 +87,18 @@ pub(super) fn perform(
     if !args.json {
         return Ok(table);
     }
-    let rows: Vec<Value> = all.iter().map(Measured::json).collect();
+    let rows: Vec<Value> = all.iter().map(MeasuredRow::json).collect();
     let report = json!({ "rows": rows, "skipped": skipped, "missed": missed, "table": table });
     Ok(json_report(report, runs, machine).to_string())
 }
 
-fn check_login(server: &Endpoint) -> Result<(), BenchError> {
+fn check_login(server: &ServerLogin) -> Result<(), BenchError> {
     let failed = |why| BenchError::Server { address: server.address.clone(), why };
-    Client::connect(server).map(drop).map_err(failed)
+    BenchClient::connect(server).map(drop).map_err(failed)
 }
 
 /// Why this row cannot run.
-fn obstacle(row: &Row, args: &RelayArgs) -> Option<&'static str> {
+fn obstacle(row: &MatrixRow, args: &RelayArgs) -> Option<&'static str> {
     if row.network == Network::Real && args.up.is_none() {
         return Some("it needs --up and --down");
     }
@@ -106,12 +108,12 @@ fn obstacle(row: &Row, args: &RelayArgs) -> Option<&'static str> {
 
 /// Alternates the runs of both sides over one upstream topic.
 fn measure(
-    row: Row,
-    link: Option<Arc<Link>>,
+    row: MatrixRow,
+    link: Option<Arc<EmulatedLink>>,
     payloads: Option<Payloads>,
     args: &RelayArgs,
-    waiter: &Waiter,
-) -> Result<Measured, BenchError> {
+    waiter: &ConditionWaiter,
+) -> Result<MeasuredRow, BenchError> {
     let large = args.messages.unwrap_or(MESSAGES);
     let shape = Shape { size: row.size, record: args.record, partitions: row.partitions };
     let bench = |shards| Bench {
@@ -130,20 +132,20 @@ fn measure(
     };
     let (ours, peer, theirs) = match row.peer {
         // The SDK loop has one thread.
-        RowPeer::Sdk { .. } if row.partitions > 1 => (bench(Some(1)), Who::Sdk, bench(None)),
-        RowPeer::SdkOnLimitedLink => (bench(None), Who::Sdk, bench(None)),
-        RowPeer::Sdk { .. } => (bench(None), Who::Sdk, bench(None)),
+        RowPeer::Sdk { .. } if row.partitions > 1 => (bench(Some(1)), CopierKind::Sdk, bench(None)),
+        RowPeer::SdkOnLimitedLink => (bench(None), CopierKind::Sdk, bench(None)),
+        RowPeer::Sdk { .. } => (bench(None), CopierKind::Sdk, bench(None)),
         RowPeer::NoGateway { .. } => {
-            (Bench { uses_gateway: true, ..bench(None) }, Who::Ours, bench(None))
+            (Bench { uses_gateway: true, ..bench(None) }, CopierKind::Ours, bench(None))
         }
-        RowPeer::Copy { .. } => (bench(None), Who::Copy, bench(None)),
-        RowPeer::OneShard { .. } => (bench(Some(2)), Who::Ours, bench(Some(1))),
+        RowPeer::Copy { .. } => (bench(None), CopierKind::Copy, bench(None)),
+        RowPeer::OneShard { .. } => (bench(Some(2)), CopierKind::Ours, bench(Some(1))),
     };
     let mut upstream = ours.upstream(Brokers::default())?;
-    let mut figures = Figures::new(row.size, Some(row.peer.name()));
+    let mut figures = RelayFigures::new(row.size, Some(row.peer.name()));
     let mut sides = [
-        (Column::Ours, Who::Ours.name(), Who::Ours, ours),
-        (Column::Peer, row.peer.name(), peer, theirs),
+        (ReportColumn::Ours, CopierKind::Ours.name(), CopierKind::Ours, ours),
+        (ReportColumn::Peer, row.peer.name(), peer, theirs),
     ];
     for turn in 1..=args.runs {
         for (column, name, who, bench) in &sides {
@@ -156,5 +158,5 @@ fn measure(
     }
     let link = link.map(|link| link.conditions.clone());
     let payloads = payloads.as_ref().map(Payloads::json);
-    Ok(Measured { row, messages: upstream.messages(), figures, link, payloads })
+    Ok(MeasuredRow { row, messages: upstream.messages(), figures, link, payloads })
 }

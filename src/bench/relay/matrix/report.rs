@@ -3,9 +3,9 @@
 
 use serde_json::{Value, json};
 
-use super::rows::{Network, Row, RowPeer};
+use super::rows::{MatrixRow, Network, RowPeer};
 use crate::bench::figures::{Spread, or_dash, rounded};
-use crate::bench::relay::figures::{Column, Figures};
+use crate::bench::relay::figures::{RelayFigures, ReportColumn};
 use crate::bench::relay::payloads::MESSAGE_HEADER;
 
 /// The JSON name and the heading of each ratio.
@@ -22,14 +22,15 @@ const LINK_RATIOS: [(&str, &str); 3] = [
     ("neighbour_over_idle", "neighbour's round trip ÷ idle"),
 ];
 /// A mirror fills a limited link, sends little twice, and leaves half of the link's queue empty.
-const LINK_TARGETS: [Target; 3] = [Target::AtLeast(0.9), Target::AtMost(1.12), Target::AtMost(1.5)];
+const LINK_TARGETS: [RatioTarget; 3] =
+    [RatioTarget::AtLeast(0.9), RatioTarget::AtMost(1.12), RatioTarget::AtMost(1.5)];
 
 /// A row and its runs.
-pub struct Measured {
-    pub row: Row,
+pub struct MeasuredRow {
+    pub row: MatrixRow,
     /// Messages of each run.
     pub messages: u64,
-    pub figures: Figures,
+    pub figures: RelayFigures,
     /// The conditions of the row's link.
     pub link: Option<Value>,
     /// What the payloads are, unless one is repeated.
@@ -37,7 +38,7 @@ pub struct Measured {
 }
 
 #[derive(Clone, Copy)]
-enum Target {
+enum RatioTarget {
     AtLeast(f64),
     AtMost(f64),
 }
@@ -46,14 +47,14 @@ enum Target {
 #[derive(Clone, Copy)]
 struct Ratio {
     value: f64,
-    target: Option<Target>,
+    target: Option<RatioTarget>,
 }
 
 impl Ratio {
     fn is_missed(self) -> bool {
         self.target.is_some_and(|target| match target {
-            Target::AtLeast(least) => self.value < least,
-            Target::AtMost(most) => self.value > most,
+            RatioTarget::AtLeast(least) => self.value < least,
+            RatioTarget::AtMost(most) => self.value > most,
         })
     }
 
@@ -61,8 +62,8 @@ impl Ratio {
     fn cell(self) -> String {
         let mark = if self.is_missed() { "**" } else { "" };
         let target = match self.target {
-            Some(Target::AtLeast(least)) => format!(" (≥ {least})"),
-            Some(Target::AtMost(most)) => format!(" (≤ {most})"),
+            Some(RatioTarget::AtLeast(least)) => format!(" (≥ {least})"),
+            Some(RatioTarget::AtMost(most)) => format!(" (≤ {most})"),
             None => String::new(),
         };
         format!("{mark}{:.2}{mark}{target}", self.value)
@@ -71,19 +72,21 @@ impl Ratio {
     fn json(self) -> Value {
         let (value, met) = (self.value, !self.is_missed());
         match self.target {
-            Some(Target::AtLeast(least)) => {
+            Some(RatioTarget::AtLeast(least)) => {
                 json!({ "value": value, "at_least": least, "met": met })
             }
-            Some(Target::AtMost(most)) => json!({ "value": value, "at_most": most, "met": met }),
+            Some(RatioTarget::AtMost(most)) => {
+                json!({ "value": value, "at_most": most, "met": met })
+            }
             None => json!({ "value": value }),
         }
     }
 }
 
-impl Measured {
+impl MeasuredRow {
     /// Our figure and the peer's.
-    fn both(&self, of: fn(&Figures, Column) -> Spread) -> [Spread; 2] {
-        [Column::Ours, Column::Peer].map(|column| of(&self.figures, column))
+    fn both(&self, of: fn(&RelayFigures, ReportColumn) -> Spread) -> [Spread; 2] {
+        [ReportColumn::Ours, ReportColumn::Peer].map(|column| of(&self.figures, column))
     }
 
     /// In the order of [`RATIOS`]. The CPU ratio is in the direction of its target.
@@ -91,18 +94,20 @@ impl Measured {
         let ratio = |[over, under]: [Spread; 2], target| {
             Some(Ratio { value: rounded(over.ratio(under)), target })
         };
-        let rates = self.both(Figures::megabytes_per_second);
-        let [ours, theirs] = self.both(Figures::cpu_per_gb);
+        let rates = self.both(RelayFigures::megabytes_per_second);
+        let [ours, theirs] = self.both(RelayFigures::cpu_per_gb);
         match self.row.peer {
             RowPeer::Sdk { rate, cpu } => [
-                ratio(rates, Some(Target::AtLeast(rate))),
-                cpu.and_then(|cpu| ratio([theirs, ours], Some(Target::AtLeast(cpu)))),
+                ratio(rates, Some(RatioTarget::AtLeast(rate))),
+                cpu.and_then(|cpu| ratio([theirs, ours], Some(RatioTarget::AtLeast(cpu)))),
                 None,
             ],
             RowPeer::SdkOnLimitedLink => [ratio(rates, None), None, None],
-            RowPeer::NoGateway { rate } => [ratio(rates, Some(Target::AtLeast(rate))), None, None],
+            RowPeer::NoGateway { rate } => {
+                [ratio(rates, Some(RatioTarget::AtLeast(rate))), None, None]
+            }
             RowPeer::Copy { cpu } | RowPeer::OneShard { cpu } => {
-                [ratio(rates, None), None, ratio([ours, theirs], Some(Target::AtMost(cpu)))]
+                [ratio(rates, None), None, ratio([ours, theirs], Some(RatioTarget::AtMost(cpu)))]
             }
         }
     }
@@ -111,11 +116,12 @@ impl Measured {
     fn link_ratios(&self) -> Option<[Ratio; 3]> {
         let (path, figures) = (self.row.path()?, &self.figures);
         let (size, stored) = (f64::from(self.row.size), f64::from(self.row.size + MESSAGE_HEADER));
-        let messages_per_second = figures.megabytes_per_second(Column::Ours).median * 1e6 / size;
+        let messages_per_second =
+            figures.megabytes_per_second(ReportColumn::Ours).median * 1e6 / size;
         let values = [
             messages_per_second * stored / path.payload_rate()?,
-            figures.link_bytes_per_message(Column::Ours)?.median / stored,
-            figures.neighbour_millis(Column::Ours)?.median / path.round_trip_millis as f64,
+            figures.link_bytes_per_message(ReportColumn::Ours)?.median / stored,
+            figures.neighbour_millis(ReportColumn::Ours)?.median / path.round_trip_millis as f64,
         ];
         let has_targets = matches!(self.row.peer, RowPeer::SdkOnLimitedLink);
         Some(std::array::from_fn(|at| Ratio {
@@ -127,12 +133,13 @@ impl Measured {
     /// The row's line in the table of limited links.
     fn link_line(&self) -> Option<String> {
         let ratios = self.link_ratios()?.map(Ratio::cell).join(" | ");
-        let pair = |of: fn(&Figures, Column) -> Option<Spread>| {
-            let [ours, theirs] = [Column::Ours, Column::Peer].map(|side| of(&self.figures, side));
+        let pair = |of: fn(&RelayFigures, ReportColumn) -> Option<Spread>| {
+            let [ours, theirs] =
+                [ReportColumn::Ours, ReportColumn::Peer].map(|side| of(&self.figures, side));
             Some(format!("{:.0} and {:.0}", ours?.median, theirs?.median))
         };
         let (bytes, neighbour) =
-            (pair(Figures::link_bytes_per_message)?, pair(Figures::neighbour_millis)?);
+            (pair(RelayFigures::link_bytes_per_message)?, pair(RelayFigures::neighbour_millis)?);
         let (work, peer) = (self.row.work(), self.row.peer.name());
         Some(format!("| {work} | {peer} | {ratios} | {bytes} | {neighbour} |"))
     }
@@ -142,13 +149,13 @@ impl Measured {
             format!("{:.digits$} and {:.digits$}", ours.median, theirs.median)
         };
         let ratios = self.ratios().map(|ratio| or_dash(ratio.map(Ratio::cell))).join(" | ");
-        let rates = pair(0, self.both(Figures::megabytes_per_second));
-        let cpu = pair(2, self.both(Figures::cpu_per_gb));
+        let rates = pair(0, self.both(RelayFigures::megabytes_per_second));
+        let cpu = pair(2, self.both(RelayFigures::cpu_per_gb));
         format!("| {} | {} | {ratios} | {rates} | {cpu} |", self.row.work(), self.row.peer.name())
     }
 
     pub fn json(&self) -> Value {
-        let Measured { row, messages, figures, link, payloads } = self;
+        let MeasuredRow { row, messages, figures, link, payloads } = self;
         let mut ratios = json!({});
         for ((name, _), ratio) in RATIOS.into_iter().zip(self.ratios()) {
             ratios[name] = ratio.map(Ratio::json).into();
@@ -169,30 +176,30 @@ impl Measured {
             "tls": row.network == Network::Tls,
             "servers": if row.network == Network::Real { "real" } else { "loopback" },
             "messages": messages,
-            "ours": figures.side_json(Column::Ours),
-            "peer": figures.side_json(Column::Peer),
+            "ours": figures.side_json(ReportColumn::Ours),
+            "peer": figures.side_json(ReportColumn::Peer),
             "ratio": ratios,
         })
     }
 }
 
 /// The number of ratios that miss their target.
-pub fn missed(all: &[Measured]) -> usize {
-    let of_links = all.iter().filter_map(Measured::link_ratios).flatten();
-    let ratios = all.iter().flat_map(Measured::ratios).flatten().chain(of_links);
+pub fn missed(all: &[MeasuredRow]) -> usize {
+    let of_links = all.iter().filter_map(MeasuredRow::link_ratios).flatten();
+    let ratios = all.iter().flat_map(MeasuredRow::ratios).flatten().chain(of_links);
     ratios.filter(|ratio| ratio.is_missed()).count()
 }
 
 /// The Markdown table, and after it one for the links with a rate.
-pub fn table(all: &[Measured]) -> String {
+pub fn table(all: &[MeasuredRow]) -> String {
     let ratios = RATIOS.map(|(_, heading)| heading).join(" | ");
     let head = format!(
         "| work | peer | {ratios} | MB/s, ours and peer's | CPU s/GB, ours and peer's |\n\
          |---|---|---|---|---|---|---|"
     );
     let mut lines: Vec<String> =
-        std::iter::once(head).chain(all.iter().map(Measured::line)).collect();
-    let limited: Vec<String> = all.iter().filter_map(Measured::link_line).collect();
+        std::iter::once(head).chain(all.iter().map(MeasuredRow::line)).collect();
+    let limited: Vec<String> = all.iter().filter_map(MeasuredRow::link_line).collect();
     if !limited.is_empty() {
         let ratios = LINK_RATIOS.map(|(_, heading)| heading).join(" | ");
         lines.push(format!(
@@ -208,46 +215,51 @@ pub fn table(all: &[Measured]) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::super::rows::{Content, ROWS};
+    use super::super::rows::{ROWS, RowContent};
     use super::*;
-    use crate::bench::relay::figures::Run;
+    use crate::bench::relay::figures::RelayRun;
     use crate::bench::relay::link::{Far, LinkUse};
 
     /// Builds a row from runs of a million messages, given as (elapsed ms, CPU ms).
-    fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> Measured {
-        let (messages, mut figures) = (1_000_000, Figures::new(1_000, Some(peer.name())));
-        for (column, runs) in [(Column::Ours, ours), (Column::Peer, theirs)] {
+    fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> MeasuredRow {
+        let (messages, mut figures) = (1_000_000, RelayFigures::new(1_000, Some(peer.name())));
+        for (column, runs) in [(ReportColumn::Ours, ours), (ReportColumn::Peer, theirs)] {
             for &(elapsed, cpu) in runs {
                 let [elapsed, cpu] = [elapsed, cpu].map(Duration::from_millis);
                 let (counted, sends, peak_memory) = (messages, 1, 0);
                 figures.add(
                     column,
-                    Run { counted, elapsed, messages, sends, cpu, peak_memory, link: None },
+                    RelayRun { counted, elapsed, messages, sends, cpu, peak_memory, link: None },
                 );
             }
         }
-        let row = Row {
+        let row = MatrixRow {
             size: 1_000,
-            content: Content::Repeated,
+            content: RowContent::Repeated,
             partitions: 2,
             network: Network::link(5, 0.01, Far::Up),
             peer,
         };
-        Measured { row, messages, figures, link: None, payloads: None }
+        MeasuredRow { row, messages, figures, link: None, payloads: None }
     }
 
     #[test]
     fn a_limited_link_has_targets_for_its_share_its_bytes_and_its_neighbour() {
-        let is_limited = |row: &Row| matches!(row.peer, RowPeer::SdkOnLimitedLink);
-        let row = Row { size: 91, ..ROWS.into_iter().find(is_limited).unwrap() };
-        let mut figures = Figures::new(row.size, Some("sdk"));
-        for (column, bytes, millis) in [(Column::Ours, 207, 100.0), (Column::Peer, 144, 149.0)] {
+        let is_limited = |row: &MatrixRow| matches!(row.peer, RowPeer::SdkOnLimitedLink);
+        let row = MatrixRow { size: 91, ..ROWS.into_iter().find(is_limited).unwrap() };
+        let mut figures = RelayFigures::new(row.size, Some("sdk"));
+        for (column, bytes, millis) in
+            [(ReportColumn::Ours, 207, 100.0), (ReportColumn::Peer, 144, 149.0)]
+        {
             let link = Some(LinkUse { bytes: bytes * 80_000, neighbour_millis: Some(millis) });
             let (elapsed, cpu) = (Duration::from_secs(1), Duration::from_secs(1));
             let (counted, messages, sends, peak_memory) = (80_000, 80_000, 1, 0);
-            figures.add(column, Run { counted, elapsed, messages, sends, cpu, peak_memory, link });
+            figures.add(
+                column,
+                RelayRun { counted, elapsed, messages, sends, cpu, peak_memory, link },
+            );
         }
-        let all = [Measured { row, messages: 80_000, figures, link: None, payloads: None }];
+        let all = [MeasuredRow { row, messages: 80_000, figures, link: None, payloads: None }];
         let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 1.5) | 207 and 144 | 100 and 149 |";
         assert!(table(&all).ends_with(cells), "{}", table(&all));
         assert_eq!(missed(&all), 1);

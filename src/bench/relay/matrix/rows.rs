@@ -34,46 +34,46 @@ const THIN_MBIT: u64 = 10;
 const LIMITED_PARTITIONS: u32 = 4;
 
 /// All rows, in the order of the report.
-pub const ROWS: [Row; 23] = [
-    Row::sdk(LARGE, Network::Direct, 1.5, 2.0),
-    Row::sdk(SMALL, Network::Direct, 3.0, 5.0),
-    Row::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
-    Row::sdk(SMALL, Network::link(1, 0.0, Far::Up), 2.0, 4.0),
-    Row::sdk(LARGE, Network::link(5, 0.0, Far::Up), 1.5, 1.4),
-    Row::long(Far::Up, 0.0, 1, 4.0),
-    Row::long(Far::Up, LOSS, 1, 5.0),
-    Row::long(Far::Up, LOSS, 32, 1.2),
-    Row::long(Far::Down, 0.0, 1, 1.1),
-    Row::long(Far::Down, LOSS, 1, 2.0),
-    Row::limited(Far::Up, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
-    Row::limited(Far::Down, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
-    Row::limited(Far::Up, THIN_MBIT, RowPeer::SdkOnLimitedLink),
-    Row::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
-    Row::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
-    Row {
+pub const ROWS: [MatrixRow; 23] = [
+    MatrixRow::sdk(LARGE, Network::Direct, 1.5, 2.0),
+    MatrixRow::sdk(SMALL, Network::Direct, 3.0, 5.0),
+    MatrixRow::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
+    MatrixRow::sdk(SMALL, Network::link(1, 0.0, Far::Up), 2.0, 4.0),
+    MatrixRow::sdk(LARGE, Network::link(5, 0.0, Far::Up), 1.5, 1.4),
+    MatrixRow::long(Far::Up, 0.0, 1, 4.0),
+    MatrixRow::long(Far::Up, LOSS, 1, 5.0),
+    MatrixRow::long(Far::Up, LOSS, 32, 1.2),
+    MatrixRow::long(Far::Down, 0.0, 1, 1.1),
+    MatrixRow::long(Far::Down, LOSS, 1, 2.0),
+    MatrixRow::limited(Far::Up, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
+    MatrixRow::limited(Far::Down, LIMITED_MBIT, RowPeer::SdkOnLimitedLink),
+    MatrixRow::limited(Far::Up, THIN_MBIT, RowPeer::SdkOnLimitedLink),
+    MatrixRow::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
+    MatrixRow::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 3.5 }),
+    MatrixRow {
         size: RANDOM,
-        content: Content::Random,
-        ..Row::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 0.95 })
+        content: RowContent::Random,
+        ..MatrixRow::limited(Far::Up, LIMITED_MBIT, RowPeer::NoGateway { rate: 0.95 })
     },
-    Row {
+    MatrixRow {
         partitions: 1,
         network: Network::link(LONG_MILLIS, 0.0, Far::Down),
-        ..Row::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 1.5 })
+        ..MatrixRow::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 1.5 })
     },
-    Row::sdk(LARGE, Network::Real, 1.15, 1.7),
-    Row::sdk(SMALL, Network::Real, 1.3, 3.5),
-    Row::sdk(LARGE, Network::Tls, 1.2, 1.4),
-    Row::direct(LARGE, 1, RowPeer::Copy { cpu: 1.2 }),
-    Row::direct(SMALL, 1, RowPeer::Copy { cpu: 1.2 }),
-    Row::direct(LARGE, SHARDED_PARTITIONS, RowPeer::OneShard { cpu: 1.1 }),
+    MatrixRow::sdk(LARGE, Network::Real, 1.15, 1.7),
+    MatrixRow::sdk(SMALL, Network::Real, 1.3, 3.5),
+    MatrixRow::sdk(LARGE, Network::Tls, 1.2, 1.4),
+    MatrixRow::direct(LARGE, 1, RowPeer::Copy { cpu: 1.2 }),
+    MatrixRow::direct(SMALL, 1, RowPeer::Copy { cpu: 1.2 }),
+    MatrixRow::direct(LARGE, SHARDED_PARTITIONS, RowPeer::OneShard { cpu: 1.1 }),
 ];
 
 /// One comparison.
 #[derive(Clone, Copy, Debug)]
-pub struct Row {
+pub struct MatrixRow {
     /// Payload bytes of a message, or their mean.
     pub size: u32,
-    pub content: Content,
+    pub content: RowContent,
     pub partitions: u32,
     pub network: Network,
     pub peer: RowPeer,
@@ -81,10 +81,10 @@ pub struct Row {
 
 /// What the messages of a row hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum RowContent {
     /// One payload of the row's size, over and over.
     Repeated,
-    /// Realistic messages, by this name. [`Row::with_events`] sets the name and the size.
+    /// Realistic messages, by this name. [`MatrixRow::with_events`] sets the name and the size.
     Events(&'static str),
     /// Different random bytes in each message, which no gateway can compress.
     Random,
@@ -124,33 +124,44 @@ impl Network {
     }
 }
 
-impl Row {
-    const fn sdk(size: u32, network: Network, rate: f64, cpu: f64) -> Row {
-        Row { network, ..Row::direct(size, 1, RowPeer::Sdk { rate, cpu: Some(cpu) }) }
+impl MatrixRow {
+    const fn sdk(size: u32, network: Network, rate: f64, cpu: f64) -> MatrixRow {
+        MatrixRow { network, ..MatrixRow::direct(size, 1, RowPeer::Sdk { rate, cpu: Some(cpu) }) }
     }
 
-    const fn long(far: Far, loss: f64, partitions: u32, rate: f64) -> Row {
+    const fn long(far: Far, loss: f64, partitions: u32, rate: f64) -> MatrixRow {
         let network = Network::link(LONG_MILLIS, loss, far);
-        Row { network, ..Row::direct(LARGE, partitions, RowPeer::Sdk { rate, cpu: None }) }
+        MatrixRow {
+            network,
+            ..MatrixRow::direct(LARGE, partitions, RowPeer::Sdk { rate, cpu: None })
+        }
     }
 
-    const fn limited(far: Far, megabits: u64, peer: RowPeer) -> Row {
+    const fn limited(far: Far, megabits: u64, peer: RowPeer) -> MatrixRow {
         let bits_per_second = Some(megabits * 1_000_000);
         let path = Path { round_trip_millis: LONG_MILLIS, loss_percent: 0.0, far, bits_per_second };
-        let (network, content) = (Network::Link(path), Content::Events(""));
-        Row { size: 0, content, partitions: LIMITED_PARTITIONS, network, peer }
+        let (network, content) = (Network::Link(path), RowContent::Events(""));
+        MatrixRow { size: 0, content, partitions: LIMITED_PARTITIONS, network, peer }
     }
 
-    const fn direct(size: u32, partitions: u32, peer: RowPeer) -> Row {
-        Row { size, content: Content::Repeated, partitions, network: Network::Direct, peer }
+    const fn direct(size: u32, partitions: u32, peer: RowPeer) -> MatrixRow {
+        MatrixRow {
+            size,
+            content: RowContent::Repeated,
+            partitions,
+            network: Network::Direct,
+            peer,
+        }
     }
 
     /// Completes a row of events with what the command line has chosen for them.
-    pub(super) fn with_events(self, events: &Payloads) -> Row {
+    pub(super) fn with_events(self, events: &Payloads) -> MatrixRow {
         match self.content {
-            Content::Events(_) => {
-                Row { size: events.mean_size, content: Content::Events(events.name()), ..self }
-            }
+            RowContent::Events(_) => MatrixRow {
+                size: events.mean_size,
+                content: RowContent::Events(events.name()),
+                ..self
+            },
             _ => self,
         }
     }
@@ -158,9 +169,9 @@ impl Row {
     /// The messages of a row whose content matters.
     pub(super) fn payloads(&self, events: &Payloads) -> Option<Payloads> {
         match self.content {
-            Content::Repeated => None,
-            Content::Random => Some(Payloads::random(self.size)),
-            Content::Events(_) => Some(events.clone()),
+            RowContent::Repeated => None,
+            RowContent::Random => Some(Payloads::random(self.size)),
+            RowContent::Events(_) => Some(events.clone()),
         }
     }
 
@@ -193,7 +204,7 @@ impl Row {
         let is_reduced = self.path().is_some() && self.cut_off(large).is_none();
         let large =
             if is_reduced { large.saturating_mul(LINK_PERCENT).div_ceil(100) } else { large };
-        if self.size == SMALL && self.content == Content::Repeated {
+        if self.size == SMALL && self.content == RowContent::Repeated {
             large.saturating_mul(SMALL_PER_LARGE)
         } else {
             large
@@ -203,10 +214,10 @@ impl Row {
     /// The workload's name in reports.
     pub fn work(&self) -> String {
         let messages = match self.content {
-            Content::Repeated if self.size == LARGE => "1,000 B".to_owned(),
-            Content::Repeated => format!("{} B", self.size),
-            Content::Random => format!("{} random B", self.size),
-            Content::Events(name) => name.to_owned(),
+            RowContent::Repeated if self.size == LARGE => "1,000 B".to_owned(),
+            RowContent::Repeated => format!("{} B", self.size),
+            RowContent::Random => format!("{} random B", self.size),
+            RowContent::Events(name) => name.to_owned(),
         };
         let condition = match self.network {
             _ if self.is_sharded() => format!("{SHARDED_PARTITIONS} partitions on 2 shards"),

@@ -17,9 +17,9 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
-use self::screen::{Screen, Update};
+use self::screen::{Screen, StatusUpdate};
 use super::Error;
-use super::client::Client;
+use super::client::DaemonClient;
 use super::model::Text;
 use super::target::TargetArgs;
 use crate::cli::Exit;
@@ -37,8 +37,8 @@ pub(in crate::cli) struct TopArgs {
     target: TargetArgs,
 }
 
-enum Event {
-    Update(Box<Result<Update, Error>>),
+enum ScreenEvent {
+    Update(Box<Result<StatusUpdate, Error>>),
     Terminal(io::Result<event::Event>),
 }
 
@@ -46,7 +46,7 @@ pub(super) fn run(args: &TopArgs) -> Result<Exit, Error> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Error::usage("top needs a terminal; in a script or pipe use tidegate status"));
     }
-    let client = Client::new(&args.target)?;
+    let client = DaemonClient::new(&args.target)?;
     let screen = Screen::new(client.address().to_string(), client.status(None)?.0);
     let failed = |error| Error::Other(Exit::Findings, format!("the terminal failed: {error}"));
     let signalled = Arc::new(AtomicBool::new(false));
@@ -68,14 +68,14 @@ pub(super) fn run(args: &TopArgs) -> Result<Exit, Error> {
 
 fn show(
     terminal: &mut DefaultTerminal,
-    client: Client,
+    client: DaemonClient,
     mut screen: Screen,
     signalled: &AtomicBool,
 ) -> io::Result<()> {
     let ((to_main, events), (select, selections)) =
         (bounded(MAX_QUEUED_EVENTS), bounded(MAX_QUEUED_EVENTS));
     let keys = to_main.clone();
-    std::thread::spawn(move || while keys.send(Event::Terminal(event::read())).is_ok() {});
+    std::thread::spawn(move || while keys.send(ScreenEvent::Terminal(event::read())).is_ok() {});
     std::thread::spawn(move || poll(&client, &selections, &to_main));
     let (began, mut told) = (Instant::now(), None);
     while !signalled.load(Ordering::Relaxed) {
@@ -85,8 +85,8 @@ fn show(
         }
         terminal.draw(|frame| view::draw(frame, &screen, began.elapsed()))?;
         match events.recv_timeout(TICK) {
-            Ok(Event::Update(update)) => screen.handle_update(began.elapsed(), *update),
-            Ok(Event::Terminal(event)) => match event?.as_key_press_event() {
+            Ok(ScreenEvent::Update(update)) => screen.handle_update(began.elapsed(), *update),
+            Ok(ScreenEvent::Terminal(event)) => match event?.as_key_press_event() {
                 Some(key) if quits(key) => break,
                 Some(key) => screen.handle_key(key.code),
                 None => {}
@@ -104,7 +104,7 @@ fn quits(key: KeyEvent) -> bool {
 }
 
 /// Fetches the status at every refresh, and at once when another source is selected.
-fn poll(client: &Client, selections: &Receiver<Option<Text>>, events: &Sender<Event>) {
+fn poll(client: &DaemonClient, selections: &Receiver<Option<Text>>, events: &Sender<ScreenEvent>) {
     let mut selected = None;
     loop {
         match selections.recv_timeout(REFRESH) {
@@ -119,9 +119,9 @@ fn poll(client: &Client, selections: &Receiver<Option<Text>>, events: &Sender<Ev
                 Some(source) => Some((source.key.clone(), client.destinations(&source.key)?)),
                 None => None,
             };
-            Ok(Update { report, destinations })
+            Ok(StatusUpdate { report, destinations })
         });
-        if events.send(Event::Update(Box::new(update))).is_err() {
+        if events.send(ScreenEvent::Update(Box::new(update))).is_err() {
             return;
         }
     }

@@ -8,7 +8,7 @@ use ratatui::crossterm::event::KeyCode;
 use crate::cli::remote::Error;
 use crate::cli::remote::lag::Lag;
 use crate::cli::remote::model::{Destination, Report, Source, Text};
-use crate::cli::remote::tables::{self, Table, span};
+use crate::cli::remote::tables::{self, TextTable, span};
 
 /// Seconds of history per source, more than a terminal has columns for.
 const MAX_HISTORY: usize = 300;
@@ -18,7 +18,7 @@ const STALE_AFTER: Duration = Duration::from_secs(4);
 const PAGE: usize = 10;
 
 /// The result of one refresh.
-pub(super) struct Update {
+pub(super) struct StatusUpdate {
     pub report: Report,
     /// A routed source and its destinations.
     pub destinations: Option<(Text, Vec<Destination>)>,
@@ -26,7 +26,7 @@ pub(super) struct Update {
 
 /// One second of history. `None` is unknown.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Point {
+pub(super) struct HistoryPoint {
     pub rate: Option<u64>,
     pub lag: Option<u64>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Screen {
     pub scroll: usize,
     destinations: Option<(Text, Vec<Destination>)>,
     /// The newest point comes first.
-    history: BTreeMap<Text, VecDeque<Point>>,
+    history: BTreeMap<Text, VecDeque<HistoryPoint>>,
     updated_at: Duration,
     failure: Option<String>,
 }
@@ -60,8 +60,8 @@ impl Screen {
         }
     }
 
-    pub fn handle_update(&mut self, now: Duration, update: Result<Update, Error>) {
-        let Update { report, destinations } = match update {
+    pub fn handle_update(&mut self, now: Duration, update: Result<StatusUpdate, Error>) {
+        let StatusUpdate { report, destinations } = match update {
             Ok(update) => update,
             Err(error) => return self.failure = Some(error.to_string()),
         };
@@ -73,10 +73,14 @@ impl Screen {
         let is_outage = self.staleness(now).is_some();
         for source in &report.sources {
             let rate = Some(source.totals.messages_per_second.ceil() as u64);
-            let point = Point { rate, lag: Lag::of(&report, source).known() };
+            let point = HistoryPoint { rate, lag: Lag::of(&report, source).known() };
             let history = self.history.entry(source.key.clone()).or_default();
             for second in (0..passed.min(MAX_HISTORY as u64)).rev() {
-                history.push_front(if is_outage && second > 0 { Point::default() } else { point });
+                history.push_front(if is_outage && second > 0 {
+                    HistoryPoint::default()
+                } else {
+                    point
+                });
             }
             history.truncate(MAX_HISTORY);
         }
@@ -103,7 +107,7 @@ impl Screen {
     }
 
     /// The partitions or the destinations of the selected source.
-    pub fn details(&self) -> Option<Table> {
+    pub fn details(&self) -> Option<TextTable> {
         let source = self.source()?;
         match &self.destinations {
             Some((key, all)) if *key == source.key => Some(tables::destinations(all)),
@@ -112,7 +116,7 @@ impl Screen {
     }
 
     /// The history of the selected source, newest first.
-    pub fn history(&self) -> impl Iterator<Item = &Point> {
+    pub fn history(&self) -> impl Iterator<Item = &HistoryPoint> {
         self.source().and_then(|source| self.history.get(&source.key)).into_iter().flatten()
     }
 

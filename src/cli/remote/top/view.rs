@@ -12,11 +12,11 @@ use ratatui::widgets::{
     Wrap,
 };
 
-use super::screen::{Point, Screen};
+use super::screen::{HistoryPoint, Screen};
 use crate::cli::remote::lag::{Lag, Unit};
 use crate::cli::remote::model::Source;
 use crate::cli::remote::snapshots;
-use crate::cli::remote::tables::{self, Table, span};
+use crate::cli::remote::tables::{self, TextTable, span};
 
 const KEYS: &str = "q quit   ↑↓ source   PgUp PgDn scroll";
 /// A longer cell is cut, so that one name cannot push the other columns out.
@@ -125,15 +125,17 @@ fn height(lines: &[Line<'_>], width: u16) -> usize {
 
 fn draw_plots(frame: &mut Frame<'_>, area: Rect, screen: &Screen, source: &Source) {
     let [left, right] = Layout::horizontal([Constraint::Fill(1); 2]).spacing(1).areas(area);
-    let mut plot =
-        |area: Rect, name: &str, value: fn(&Point) -> Option<u64>, show: &dyn Fn(u64) -> String| {
-            let points: Vec<_> = screen.history().take(area.width.into()).map(value).collect();
-            let peak = points.iter().flatten().max().map_or("unknown".to_owned(), |it| show(*it));
-            let title = format!("{name}, {}s, peak {peak}", area.width);
-            let plot = Sparkline::default().block(section(&title)).data(points);
-            let plot = plot.direction(RenderDirection::RightToLeft).absent_value_symbol(" ");
-            frame.render_widget(plot.style(Style::new().cyan()), area);
-        };
+    let mut plot = |area: Rect,
+                    name: &str,
+                    value: fn(&HistoryPoint) -> Option<u64>,
+                    show: &dyn Fn(u64) -> String| {
+        let points: Vec<_> = screen.history().take(area.width.into()).map(value).collect();
+        let peak = points.iter().flatten().max().map_or("unknown".to_owned(), |it| show(*it));
+        let title = format!("{name}, {}s, peak {peak}", area.width);
+        let plot = Sparkline::default().block(section(&title)).data(points);
+        let plot = plot.direction(RenderDirection::RightToLeft).absent_value_symbol(" ");
+        frame.render_widget(plot.style(Style::new().cyan()), area);
+    };
     let unit = Lag::of(&screen.report, source).unit.unwrap_or(Unit::Messages);
     plot(left, "Rate", |point| point.rate, &|peak| tables::rate(peak as f64));
     plot(right, "Lag", |point| point.lag, &|peak| unit.show(peak));
@@ -144,7 +146,7 @@ fn section(title: &str) -> Block<'static> {
 }
 
 /// At most `count` rows from `first` on.
-fn grid(title: &str, table: &Table, first: usize, count: usize) -> Grid<'static> {
+fn grid(title: &str, table: &TextTable, first: usize, count: usize) -> Grid<'static> {
     let rows = || table.rows.iter().skip(first).take(count);
     let last = table.head.len() - 1;
     let widths = table.head.iter().enumerate().map(|(column, head)| {
@@ -180,19 +182,19 @@ mod tests {
     use ratatui::crossterm::event::KeyCode;
     use serde_json::json;
 
-    use super::super::screen::Update;
+    use super::super::screen::StatusUpdate;
     use super::*;
     use crate::cli::remote::Error;
     use crate::cli::remote::fixture::{capture, gateway_report, mirror, report, set, snapshotting};
 
-    fn update() -> Update {
+    fn update() -> StatusUpdate {
         let mut orders = mirror(&[Some(40); 30], Some(1));
         orders["feeds"][0]["upstream"]["topic"] = "注文\u{1b}[2J\u{202e}\n".into();
         let mut shop = capture(16, 32, Some(1));
         set(&mut shop, "Degraded", "circuit_open");
         let rows = json!([{"stream": "app", "topic": "users", "state": "held", "breaker": "open"}]);
         let destinations = ("shop".to_owned().into(), serde_json::from_value(rows).unwrap());
-        Update { report: report([orders, shop]), destinations: Some(destinations) }
+        StatusUpdate { report: report([orders, shop]), destinations: Some(destinations) }
     }
 
     fn screen() -> Screen {
@@ -263,7 +265,10 @@ mod tests {
     fn any_size_and_any_number_of_sources_can_be_drawn() {
         let (mut full, mut empty) = (screen(), screen());
         full.handle_key(KeyCode::Down);
-        empty.handle_update(Duration::ZERO, Ok(Update { report: report([]), destinations: None }));
+        empty.handle_update(
+            Duration::ZERO,
+            Ok(StatusUpdate { report: report([]), destinations: None }),
+        );
         empty.handle_key(KeyCode::Down);
         for size in [(0, 0), (1, 1), (2, 30), (7, 3), (200, 1), (30, 18)] {
             for screen in [&screen(), &full, &empty] {

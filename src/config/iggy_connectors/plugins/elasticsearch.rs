@@ -1,15 +1,15 @@
 //! Translates the settings of Iggy's `elasticsearch` source. That source may keep its position in a
 //! JSON file of its own, which then takes precedence over the runtime's state.
 
-use super::{Input, Payload, Source};
-use crate::config::iggy_connectors::tree::Item;
+use super::{ConnectorInput, Payload, TranslatedSource};
+use crate::config::iggy_connectors::tree::TreeItem;
 use crate::config::reader::words;
 
-pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let table = &mut source.table;
     table.set("kind", "elasticsearch");
     for key in ["url", "index"] {
-        table.put(key, config.require(key, Input::text));
+        table.put(key, config.require(key, ConnectorInput::text));
     }
     match ["username", "password"].map(|key| config.text(key)) {
         [Some(half), None] | [None, Some(half)] => {
@@ -31,7 +31,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
 }
 
 /// The file that overrides the runtime's state in Iggy, if there is one.
-fn own_state_file(mut state: Input<'_>) -> Option<Item> {
+fn own_state_file(mut state: ConnectorInput<'_>) -> Option<TreeItem> {
     let (environment, findings) = (state.environment, state.findings);
     let base = state.table("storage_config").text_or("base_path", "./connector_states");
     let (enabled, id) = (state.enabled("enabled", false), state.text("state_id"));

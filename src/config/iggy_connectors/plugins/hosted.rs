@@ -3,14 +3,14 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Input, Payload, Source};
+use super::{ConnectorInput, Payload, TranslatedSource};
 use crate::config::iggy_connectors::environment::Environment;
 
 /// Where Iggy looks for the file name of a relative path.
 const DIRECTORIES: &[&str] =
     &[".", "/usr/lib", "/usr/lib64", "/lib", "/lib64", "/usr/local/lib", "/usr/local/lib64"];
 
-pub(super) fn translate(config: Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let library = library(source.path.text().unwrap_or_default(), config.environment);
     source.table.set("kind", "plugin");
     source.table.set("abi", "iggy");

@@ -3,18 +3,18 @@
 
 use std::net::SocketAddr;
 
-use super::{Input, Payload, Source, numeric_address};
-use crate::config::iggy_connectors::tree::{Item, Value};
+use super::{ConnectorInput, Payload, TranslatedSource, numeric_address};
+use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
 
 /// Nothing is queued: a reply follows Iggy's ack.
 const UNUSED_KEYS: &[&str] = &["buffer_capacity", "max_batch_size", "max_consecutive_nacks"];
 
-pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let table = &mut source.table;
     table.set("kind", "http");
     table.set("iggy_api", true);
-    let listen = config.require("listen_addr", Input::text).map(numeric_address);
+    let listen = config.require("listen_addr", ConnectorInput::text).map(numeric_address);
     let address = listen.as_ref().and_then(|it| it.text()?.parse::<SocketAddr>().ok());
     table.put("listen", listen);
     let token = config.text("auth_bearer_token");
@@ -32,9 +32,9 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     table.put("instance_name", config.text_or("instance_name", &source.key));
     table.put("forward_headers", config.typed("forward_headers"));
     let endpoints = config.list("endpoints").into_iter().map(|it| endpoint(config.nested(it)));
-    let endpoints: Vec<Item> = endpoints.collect();
+    let endpoints: Vec<TreeItem> = endpoints.collect();
     if !endpoints.is_empty() {
-        table.put("endpoints", config.place().child("endpoints").item(Value::List(endpoints)));
+        table.put("endpoints", config.place().child("endpoints").item(TreeValue::List(endpoints)));
     }
     for (key, seen, advice) in [
         ("admin_listen_addr", "/admin/health and /admin/metrics", "use /readyz and /metrics"),
@@ -49,7 +49,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     Payload::Raw
 }
 
-fn endpoint(mut input: Input<'_>) -> Item {
+fn endpoint(mut input: ConnectorInput<'_>) -> TreeItem {
     let mut endpoint = input.place().table();
     for key in ["endpoint_id", "auth_type", "auth_secret", "hmac_header", "hmac_prefix"] {
         endpoint.put(key, input.text(key));

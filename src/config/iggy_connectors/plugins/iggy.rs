@@ -1,20 +1,20 @@
 //! Translates the settings of Iggy's `iggy` source into a mirror of one topic.
 
-use super::{Input, Payload, Source, put_retries};
-use crate::config::iggy_connectors::tree::{Item, Value};
+use super::{ConnectorInput, Payload, TranslatedSource, put_retries};
+use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::iggy_connectors::upstream_cluster;
 use crate::config::reader::words;
 
-pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let table = &mut source.table;
     table.set("kind", "iggy");
     table.set("from", upstream_cluster(&source.name).as_str());
     let mut cluster = config.place().table();
-    cluster.put("connection_string", config.require("connection_string", Input::text));
+    cluster.put("connection_string", config.require("connection_string", ConnectorInput::text));
     source.upstream = Some(cluster);
     let mut topic = config.place().table();
-    topic.put("stream", config.require("upstream_stream", Input::text));
-    topic.put("topic", config.require("upstream_topic", Input::text));
+    topic.put("stream", config.require("upstream_stream", ConnectorInput::text));
+    topic.put("topic", config.require("upstream_topic", ConnectorInput::text));
     match source.stream.as_ref() {
         Some(to) => {
             topic.put("to_stream", to.stream.clone());
@@ -26,7 +26,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
         }
         None => {}
     }
-    table.put("include", config.place().item(Value::List(vec![topic])));
+    table.put("include", config.place().item(TreeValue::List(vec![topic])));
     table.put("initial_offset", config.take("initial_offset").map(offset));
     let first = config.interval("retry_interval", "1s", "1s");
     put_retries(table, first, config.interval("max_retry_interval", "60s", "1s"));
@@ -44,7 +44,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
 }
 
 /// Iggy writes an offset as a string.
-fn offset(item: Item) -> Item {
+fn offset(item: TreeItem) -> TreeItem {
     match item.text().and_then(|text| text.trim().parse::<u64>().ok()) {
         Some(offset) => item.place.item(offset),
         None => item,

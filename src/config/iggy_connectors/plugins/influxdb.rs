@@ -1,7 +1,7 @@
 //! Translates the settings of Iggy's `influxdb` source. Apart from those for retries, its keys are
 //! the same as those of `kind = "influxdb"`.
 
-use super::{Input, Payload, Source, put_retries};
+use super::{ConnectorInput, Payload, TranslatedSource, put_retries};
 
 /// A failed request is retried without end, and ties at the cursor need no larger batches.
 const UNUSED_KEYS: &[&str] = &[
@@ -13,13 +13,13 @@ const UNUSED_KEYS: &[&str] = &[
     "stuck_batch_cap_factor",
 ];
 
-pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let table = &mut source.table;
     table.set("kind", "influxdb");
     let (version, place) = config.word("version", &["v2", "v3"]);
     table.put("version", place.item(version));
     for key in ["url", "token", if version == "v2" { "org" } else { "db" }, "query"] {
-        table.put(key, config.require(key, Input::text));
+        table.put(key, config.require(key, ConnectorInput::text));
     }
     table.put("poll_interval", config.interval("poll_interval", "5s", "1s"));
     table.put("timeout", config.interval("timeout", "10s", "1s"));

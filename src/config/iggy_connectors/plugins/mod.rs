@@ -15,9 +15,9 @@ mod random;
 
 use std::path::Path;
 
-use super::connector::Source;
-use super::input::Input;
-use super::tree::Item;
+use super::connector::TranslatedSource;
+use super::input::ConnectorInput;
+use super::tree::TreeItem;
 use crate::config::value;
 
 /// The format that a source declares for its messages in Iggy.
@@ -31,7 +31,7 @@ pub(super) enum Payload {
 }
 
 /// Moves the keys that it knows from `plugin_config` to the source, and sets `kind`.
-type Translate = fn(&mut Input<'_>, &mut Source) -> Payload;
+type Translate = fn(&mut ConnectorInput<'_>, &mut TranslatedSource) -> Payload;
 
 /// By the `NAME` of the library `libiggy_connector_NAME_source`.
 #[rustfmt::skip]
@@ -45,7 +45,7 @@ const PLUGINS: &[(&str, Translate)] = &[
     ("random", random::translate),
 ];
 
-pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(mut config: ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let file = Path::new(source.path.text().unwrap_or_default()).file_name();
     let stem = file.and_then(|it| it.to_str()?.split('.').next()).unwrap_or_default();
     let name = stem.strip_prefix("lib").unwrap_or(stem).strip_prefix("iggy_connector_");
@@ -61,14 +61,14 @@ pub(super) fn translate(mut config: Input<'_>, source: &mut Source) -> Payload {
 }
 
 /// Sets the first and the longest back-off. Unlike ours, Iggy's first may be the longer one.
-fn put_retries(table: &mut Item, first: Item, longest: Item) {
+fn put_retries(table: &mut TreeItem, first: TreeItem, longest: TreeItem) {
     let [a, b] = [&first, &longest].map(|it| value::duration(it.text().unwrap_or_default()).ok());
     table.put("retry_interval", first.clone());
     table.put("max_retry_interval", if a > b { first } else { longest });
 }
 
 /// `localhost:PORT` as an IP address.
-pub(super) fn numeric_address(address: Item) -> Item {
+pub(super) fn numeric_address(address: TreeItem) -> TreeItem {
     match address.text().and_then(|text| text.strip_prefix("localhost:")) {
         Some(port) => address.place.item(format!("127.0.0.1:{port}").as_str()),
         None => address,

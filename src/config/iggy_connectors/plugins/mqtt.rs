@@ -1,8 +1,8 @@
 //! Translates the settings of Iggy's `mqtt` source, which subscribes to a list of topic filters and
 //! sends all messages to one destination.
 
-use super::{Input, Payload, Source};
-use crate::config::iggy_connectors::tree::{Item, Value};
+use super::{ConnectorInput, Payload, TranslatedSource};
+use crate::config::iggy_connectors::tree::{TreeItem, TreeValue};
 use crate::config::reader::words;
 
 /// Batches never wait, and acknowledgements need no retry.
@@ -13,10 +13,10 @@ const SIZE_OPTION: &str = "max_incoming_packet_size_bytes";
 /// A year, which is the longest duration here. It also stands in for "never", the largest number.
 const MAX_EXPIRY_SECONDS: u32 = 365 * 24 * 3600;
 
-pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload {
+pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut TranslatedSource) -> Payload {
     let table = &mut source.table;
     table.set("kind", "mqtt");
-    if let Some(url) = config.require("broker_url", Input::text) {
+    if let Some(url) = config.require("broker_url", ConnectorInput::text) {
         put_url(config, table, url);
     }
     let (protocol, place) = config.word("protocol", &["mqtt5", "mqtt311"]);
@@ -25,7 +25,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
     let clean_start = config.enabled("clean_start", false);
     let client_id = match clean_start {
         Some(_) => config.text("client_id").filter(|it| it.text() != Some("")),
-        None => config.require("client_id", Input::text),
+        None => config.require("client_id", ConnectorInput::text),
     };
     table.put("client_id", client_id);
     table.put("clean_start", clean_start.map(|place| place.item(true)));
@@ -60,7 +60,7 @@ pub(super) fn translate(config: &mut Input<'_>, source: &mut Source) -> Payload 
 
 /// Moves the options out of the URL. A size limit below ours is ignored, because there it only
 /// ends the connection.
-fn put_url(config: &Input<'_>, table: &mut Item, url: Item) {
+fn put_url(config: &ConnectorInput<'_>, table: &mut TreeItem, url: TreeItem) {
     let Some((base, options)) = url.text().and_then(|text| text.split_once('?')) else {
         return table.put("broker_url", url);
     };
@@ -80,10 +80,10 @@ fn put_url(config: &Input<'_>, table: &mut Item, url: Item) {
 }
 
 /// Each filter with its own QoS, or else that of the source.
-fn subscriptions(config: &mut Input<'_>) -> Item {
+fn subscriptions(config: &mut ConnectorInput<'_>) -> TreeItem {
     let usual = config.typed_or("qos", 1_u64);
     let mut own = config.table("subscription_qos").rest;
-    let entry = |filter: Item| {
+    let entry = |filter: TreeItem| {
         let qos = filter.text().and_then(|text| own.remove(text));
         let mut entry = filter.place.table();
         entry.put("filter", filter);
@@ -95,10 +95,10 @@ fn subscriptions(config: &mut Input<'_>) -> Item {
         let advice = "add the filter to subscriptions, or remove its QoS";
         config.findings.fail(&item.place, words("not in subscriptions", "a listed filter", advice));
     }
-    config.place().child("subscriptions").item(Value::List(entries))
+    config.place().child("subscriptions").item(TreeValue::List(entries))
 }
 
-fn tls(mut input: Input<'_>) -> Option<Item> {
+fn tls(mut input: ConnectorInput<'_>) -> Option<TreeItem> {
     let mut table = input.place().table();
     for (theirs, ours) in
         [("ca_file", "ca_file"), ("client_cert_file", "cert_file"), ("client_key_file", "key_file")]

@@ -114,7 +114,7 @@ proptest! {
         value in r#"(\[|\]|\{"a":|\}|,|null|-0|1E\+2|1\.5|"\$\{x\}"){1,5}"#,
     ) {
         if let Ok(item) = parse(format!(r#"{{"v":{value}}}"#).as_bytes(), "reply") {
-            prop_assert!(Item::parse(&item.node().toml(), "translation").is_ok());
+            prop_assert!(TreeItem::parse(&item.node().toml(), "translation").is_ok());
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use hyper::header::HeaderName;
 
-use super::signature::{Encoding, GITHUB_HEADER, GITHUB_PREFIX, Scheme, SignaturePlan};
+use super::signature::{GITHUB_HEADER, GITHUB_PREFIX, Scheme, SignatureEncoding, SignaturePlan};
 use crate::config::AdminToken;
 use crate::config::reader::{Section, words};
 use crate::config::sources::policy;
@@ -18,7 +18,7 @@ const MAX_ENDPOINTS: usize = 4096;
 
 /// The entries of `endpoints`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Endpoints {
+pub(crate) struct EndpointEntries {
     pub active: Vec<EndpointPlan>,
     /// The ids with `revoked = true`.
     pub revoked: Vec<Secret>,
@@ -65,7 +65,7 @@ impl EndpointText<'_> {
             "none" => (None, None),
             "bearer" => (Some(AdminToken::new(self.auth_secret)), None),
             "hmac-sha256" => {
-                let (prefix, encoding) = (Some(prefix), Encoding::Hex);
+                let (prefix, encoding) = (Some(prefix), SignatureEncoding::Hex);
                 (None, signed(Scheme::Body { header: header?, prefix, encoding }))
             }
             "hmac-sha1" => (None, signed(Scheme::BodySha1 { header: header?, prefix })),
@@ -78,14 +78,14 @@ impl EndpointText<'_> {
     }
 }
 
-pub(super) fn read(section: &Section<'_>) -> Endpoints {
+pub(super) fn read(section: &Section<'_>) -> EndpointEntries {
     let example = "write [[sources.<name>.endpoints]] with endpoint_id";
     let tables = section.table_array("endpoints", example).unwrap_or_default();
     if tables.len() > MAX_ENDPOINTS {
         let (seen, expected) = (tables.len().to_string(), format!("at most {MAX_ENDPOINTS}"));
         section.fail("endpoints", words(seen, expected, "spread them over several sources"));
     }
-    let (mut endpoints, mut ids) = (Endpoints::default(), BTreeSet::new());
+    let (mut endpoints, mut ids) = (EndpointEntries::default(), BTreeSet::new());
     for table in &tables {
         table.refuse_unknown("endpoint");
         let is_revoked = table.boolean_or("revoked", false);

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config::reader::{Document, Section, short, words};
-use crate::config::sources::Routed;
+use crate::config::sources::LocatedRouted;
 use crate::config::{AdminPlan, Listen};
 
 const LISTEN_EXPECTED: &str = "an address and a port, such as \"127.0.0.1:8100\" or \"[::]:8100\"";
@@ -20,7 +20,7 @@ const MAX_HEADER_BYTES: u64 = 256 << 10;
 /// One listening socket. All sources with its address have the same settings.
 #[derive(Clone, Debug)]
 pub(crate) struct ListenerPlan {
-    pub address: Address,
+    pub address: ListenAddress,
     pub tls: Option<TlsFiles>,
     pub max_connections: usize,
     /// The limit of the request line and the headers together.
@@ -33,7 +33,7 @@ pub(crate) struct ListenerPlan {
 
 /// The value of `listen`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Address {
+pub(crate) enum ListenAddress {
     Ip(SocketAddr),
     /// A host name in lower case, which is resolved at the start, and a port.
     Name(String, u16),
@@ -47,29 +47,31 @@ pub(crate) struct TlsFiles {
     pub key_file: PathBuf,
 }
 
-impl Address {
-    fn parse(text: &str) -> Option<Address> {
+impl ListenAddress {
+    fn parse(text: &str) -> Option<ListenAddress> {
         if let Ok(address) = text.parse() {
-            return Some(Address::Ip(address));
+            return Some(ListenAddress::Ip(address));
         }
         let (host, port) = text.rsplit_once(':')?;
         let (host, port) = (host.to_ascii_lowercase(), port.parse().ok()?);
         if host == "localhost" {
-            return Some(Address::Ip((Ipv4Addr::LOCALHOST, port).into()));
+            return Some(ListenAddress::Ip((Ipv4Addr::LOCALHOST, port).into()));
         }
         let is_name = host.contains(|c: char| c.is_ascii_alphabetic())
             && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        is_name.then_some(Address::Name(host, port))
+        is_name.then_some(ListenAddress::Name(host, port))
     }
 
     /// Whether only this machine can connect. A name may resolve to any address.
     pub fn is_loopback(&self) -> bool {
-        matches!(self, Address::Ip(address) if Listen::Tcp(*address).is_local())
+        matches!(self, ListenAddress::Ip(address) if Listen::Tcp(*address).is_local())
     }
 
     /// Whether the kernel refuses to bind both. `[::]` includes the IPv4 addresses.
-    fn overlaps(&self, other: &Address) -> bool {
-        let (Address::Ip(one), Address::Ip(other)) = (self, other) else { return false };
+    fn overlaps(&self, other: &ListenAddress) -> bool {
+        let (ListenAddress::Ip(one), ListenAddress::Ip(other)) = (self, other) else {
+            return false;
+        };
         let includes = |outer: &SocketAddr, inner: &SocketAddr| {
             let (outer, inner) = (outer.ip().to_canonical(), inner.ip().to_canonical());
             outer == inner || outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4())
@@ -80,11 +82,11 @@ impl Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Ip(address) => address.fmt(f),
-            Address::Name(host, port) => write!(f, "{host}:{port}"),
+            ListenAddress::Ip(address) => address.fmt(f),
+            ListenAddress::Name(host, port) => write!(f, "{host}:{port}"),
         }
     }
 }
@@ -115,10 +117,10 @@ pub(super) fn read(section: &Section<'_>) -> Option<ListenerPlan> {
     })
 }
 
-fn read_address(section: &Section<'_>) -> Option<Address> {
+fn read_address(section: &Section<'_>) -> Option<ListenAddress> {
     section.require("listen", LISTEN_EXPECTED, "add listen")?;
     let text = section.text("listen")?;
-    let address = Address::parse(&text.value);
+    let address = ListenAddress::parse(&text.value);
     if address.is_none() {
         let advice = "write host:port without a scheme or a path, and an IPv6 address in brackets";
         section.fail("listen", words(format!("{:?}", short(&text.shown)), LISTEN_EXPECTED, advice));
@@ -146,7 +148,7 @@ pub(in crate::config) fn read_tls(table: &Section<'_>) -> Option<TlsFiles> {
 /// Refuses sources that cannot listen beside each other, or beside the admin interface.
 pub(in crate::config) fn check_sharing(
     doc: &Document<'_>,
-    routed: &[Routed],
+    routed: &[LocatedRouted],
     admin: Option<&AdminPlan>,
 ) {
     let sources = routed.iter().filter_map(|source| Some((source, source.plan.http()?)));
@@ -154,7 +156,7 @@ pub(in crate::config) fn check_sharing(
         let address = &plan.listener.address;
         let fail = |key: &str, said| doc.fail(source.at, format!("{}.{key}", source.path), said);
         if let Some(AdminPlan { listen: Listen::Tcp(admin), .. }) = admin
-            && address.overlaps(&Address::Ip(*admin))
+            && address.overlaps(&ListenAddress::Ip(*admin))
         {
             let seen = format!("\"{address}\" is taken by the admin interface on \"{admin}\"");
             fail("listen", words(seen, "a port of its own", "choose another port"));

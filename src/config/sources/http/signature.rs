@@ -32,7 +32,7 @@ pub(crate) enum Scheme {
     Body {
         header: HeaderName,
         prefix: Option<String>,
-        encoding: Encoding,
+        encoding: SignatureEncoding,
     },
     /// The "hmac-sha1" of an endpoint: the body alone, in hexadecimal.
     BodySha1 {
@@ -53,7 +53,7 @@ pub(crate) enum Scheme {
 
 /// How a signature is written in its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub(crate) enum SignatureEncoding {
     Hex,
     Base64,
 }
@@ -107,7 +107,7 @@ fn decode_secret(secret: &str) -> Option<Bytes> {
 
 fn github(_: &Section<'_>) -> Scheme {
     let prefix = Some(GITHUB_PREFIX.to_owned());
-    Scheme::Body { header: GITHUB_HEADER, prefix, encoding: Encoding::Hex }
+    Scheme::Body { header: GITHUB_HEADER, prefix, encoding: SignatureEncoding::Hex }
 }
 
 fn standard_webhooks(table: &Section<'_>) -> Scheme {
@@ -117,7 +117,7 @@ fn standard_webhooks(table: &Section<'_>) -> Scheme {
 fn hmac_sha256(table: &Section<'_>) -> Scheme {
     let header = table.text("header").and_then(|name| header_name(table, "header", &name));
     table.record_default("header", GITHUB_HEADER.to_string());
-    let encodings = [("hex", Encoding::Hex), ("base64", Encoding::Base64)];
+    let encodings = [("hex", SignatureEncoding::Hex), ("base64", SignatureEncoding::Base64)];
     Scheme::Body {
         header: header.unwrap_or(GITHUB_HEADER),
         prefix: table.text("prefix").map(|prefix| prefix.value),

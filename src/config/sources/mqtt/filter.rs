@@ -6,15 +6,15 @@ const MAX_BYTES: usize = 512;
 
 /// A valid topic filter.
 #[derive(Clone, Debug)]
-pub(crate) struct Filter {
+pub(crate) struct TopicFilter {
     text: String,
     /// The length of the prefix that makes a subscription shared.
     prefix: usize,
 }
 
-impl Filter {
+impl TopicFilter {
     /// The filter, or what is wrong with it.
-    pub fn parse(text: &str) -> Result<Filter, &'static str> {
+    pub fn parse(text: &str) -> Result<TopicFilter, &'static str> {
         if text.len() > MAX_BYTES || text.contains(char::is_control) {
             return Err("has more than 512 bytes, or a control character");
         }
@@ -27,7 +27,7 @@ impl Filter {
         if !rumqttc_v5::valid_filter(pattern) {
             return Err("is empty, has a wildcard within a level, or has # before its last level");
         }
-        Ok(Filter { text: text.to_owned(), prefix: text.len() - pattern.len() })
+        Ok(TopicFilter { text: text.to_owned(), prefix: text.len() - pattern.len() })
     }
 
     /// The filter as the broker gets it.
@@ -65,7 +65,7 @@ impl Filter {
     }
 
     /// Whether some topic matches both filters.
-    pub fn overlaps(&self, other: &Filter) -> bool {
+    pub fn overlaps(&self, other: &TopicFilter) -> bool {
         if self.excludes(other.pattern().as_bytes()) || other.excludes(self.pattern().as_bytes()) {
             return false;
         }

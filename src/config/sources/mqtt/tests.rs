@@ -19,7 +19,7 @@ pub(crate) fn parse(keys: &str) -> Result<(Arc<MqttPlan>, Arc<DeliveryPlan>), St
 
 #[test]
 fn filters_match_and_overlap_as_the_standard_says() {
-    let filter = |text: &str| Filter::parse(text).unwrap();
+    let filter = |text: &str| TopicFilter::parse(text).unwrap();
     for (text, topic, matches) in [
         ("a/#", "a", true),
         ("a/+", "a/", true),
@@ -37,7 +37,8 @@ fn filters_match_and_overlap_as_the_standard_says() {
     };
     let all = |levels: &[&str]| longer(&longer(&longer(&[], levels), levels), levels);
     let (topics, filters) = (all(&["a", "$b"]), all(&["a", "$b", "+", "#"]));
-    let filters: Vec<Filter> = filters.iter().filter_map(|it| Filter::parse(it).ok()).collect();
+    let filters: Vec<TopicFilter> =
+        filters.iter().filter_map(|it| TopicFilter::parse(it).ok()).collect();
     for (a, b) in filters.iter().flat_map(|a| filters.iter().map(move |b| (a, b))) {
         let is_common = |it: &String| a.matches(it.as_bytes()) && b.matches(it.as_bytes());
         assert_eq!(a.overlaps(b), topics.iter().any(is_common), "{a:?} {b:?}");

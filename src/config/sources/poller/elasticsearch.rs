@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Kind, Login, Upstream, read_name};
+use super::{PollerKindKeys, PollerLogin, PollerUpstream, read_name};
 use crate::config::DeliveryPlan;
 use crate::config::reader::{Section, words};
 use crate::config::sources::{SourcePlan, SourceTable};
@@ -43,17 +43,17 @@ pub(in crate::config::sources) fn read(
     let query = section.table("query").and_then(|_| json::read(section, "query"));
     let query = query.unwrap_or_else(|| r#"{"match_all":{}}"#.to_owned());
     let plan = |index| SearchPlan { index, query, timestamp_field, tiebreaker_field };
-    let kind = Kind {
+    let kind = PollerKindKeys {
         interval: section.interval_or("polling_interval", Duration::from_secs(10)),
         default_batch_size: 100,
         login: read_login(section),
-        upstream: read_name(section, "index").map(plan).map(Upstream::Elasticsearch),
+        upstream: read_name(section, "index").map(plan).map(PollerUpstream::Elasticsearch),
     };
     super::read(table, kind)
 }
 
 /// The server shows a key both encoded and as `id:api_key`.
-fn read_api_key(section: &Section<'_>) -> Option<Login> {
+fn read_api_key(section: &Section<'_>) -> Option<PollerLogin> {
     if section.has("username") || section.has("password") {
         let said = words("two logins", "api_key, or username and password", "remove one of them");
         section.fail("api_key", said);
@@ -62,10 +62,10 @@ fn read_api_key(section: &Section<'_>) -> Option<Login> {
     let is_pair = secret.expose().contains(':');
     let credentials =
         if is_pair { STANDARD.encode(secret.expose()).into() } else { secret.clone() };
-    Some(Login { scheme: "ApiKey", credentials, secret })
+    Some(PollerLogin { scheme: "ApiKey", credentials, secret })
 }
 
-fn read_login(section: &Section<'_>) -> Option<Login> {
+fn read_login(section: &Section<'_>) -> Option<PollerLogin> {
     if section.has("api_key") {
         return read_api_key(section);
     }
@@ -81,5 +81,9 @@ fn read_login(section: &Section<'_>) -> Option<Login> {
         section.fail("username", said);
     }
     let pair = Secret::from(format!("{username}:{}", secret.expose()));
-    Some(Login { scheme: "Basic", credentials: STANDARD.encode(pair.expose()).into(), secret })
+    Some(PollerLogin {
+        scheme: "Basic",
+        credentials: STANDARD.encode(pair.expose()).into(),
+        secret,
+    })
 }

@@ -8,13 +8,13 @@
 //! it could return the same rows for ever.
 
 use crate::config::TableName;
-use crate::config::reader::{Words, short, words};
+use crate::config::reader::{FindingText, short, words};
 
 const MAX_BYTES: usize = 64 << 10;
 
 /// A part of the query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Token {
+pub(crate) enum QueryToken {
     Sql(String),
     Table,
     Offset,
@@ -23,7 +23,7 @@ pub(crate) enum Token {
 }
 
 /// Parses the query. Comments become blanks, and a final semicolon is dropped.
-pub(super) fn parse(text: &str) -> Result<Vec<Token>, Words> {
+pub(super) fn parse(text: &str) -> Result<Vec<QueryToken>, FindingText> {
     if text.len() > MAX_BYTES || text.contains('\0') {
         let expected = format!("at most {MAX_BYTES} bytes without NUL");
         return Err(words(format!("{} bytes", text.len()), expected, "move the query to a view"));
@@ -40,12 +40,12 @@ pub(super) fn parse(text: &str) -> Result<Vec<Token>, Words> {
                 sql.push_str(lexeme);
                 continue;
             }
-            Some("table") => Token::Table,
-            Some("now") => Token::Now,
-            Some("now_unix") => Token::NowUnix,
+            Some("table") => QueryToken::Table,
+            Some("now") => QueryToken::Now,
+            Some("now_unix") => QueryToken::NowUnix,
             Some("offset") => {
                 include_ties(&mut sql)?;
-                Token::Offset
+                QueryToken::Offset
             }
             Some("limit") => return Err(own_limit(lexeme)),
             Some(_) => {
@@ -57,12 +57,12 @@ pub(super) fn parse(text: &str) -> Result<Vec<Token>, Words> {
                 ));
             }
         };
-        tokens.extend([Token::Sql(std::mem::take(&mut sql)), token]);
+        tokens.extend([QueryToken::Sql(std::mem::take(&mut sql)), token]);
     }
     if tokens.is_empty() && sql.trim().is_empty() {
         return Err(words("an empty query", "one SELECT", "write the query, or remove the key"));
     }
-    tokens.push(Token::Sql(sql));
+    tokens.push(QueryToken::Sql(sql));
     Ok(tokens)
 }
 
@@ -84,17 +84,17 @@ pub(super) fn reads(text: &str, table: &TableName) -> bool {
     })
 }
 
-fn not_one_select(lexeme: &str) -> Words {
+fn not_one_select(lexeme: &str) -> FindingText {
     words(format!("{lexeme:?} inside the query"), "one SELECT", "remove it")
 }
 
-fn own_limit(lexeme: &str) -> Words {
+fn own_limit(lexeme: &str) -> FindingText {
     let expected = "no limit but LIMIT $limit at the end, because rows beyond it would be skipped";
     words(format!("{lexeme} in the query"), expected, "remove it and set batch_size")
 }
 
 /// Turns the `>` before `$offset` into `>=`.
-fn include_ties(sql: &mut String) -> Result<(), Words> {
+fn include_ties(sql: &mut String) -> Result<(), FindingText> {
     sql.truncate(sql.trim_end().len());
     let operand = sql.trim_end_matches(['>', '=', '<', '-', '@', '#', '|']).len();
     if !matches!(&sql[operand..], ">" | ">=") {
@@ -125,7 +125,7 @@ fn without_tail<'l, 't>(mut lexemes: &'l [&'t str]) -> &'l [&'t str] {
 }
 
 /// The query, or a part of it in parentheses.
-struct Level<'w> {
+struct QueryLevel<'w> {
     is_query: bool,
     /// It and all levels around it are tables of a FROM or WITH clause. So it is read once, and not
     /// for each row.
@@ -140,14 +140,14 @@ fn without_page_limits(mut lexemes: Vec<&str>) -> Vec<&str> {
     let places: Vec<usize> = (0..lexemes.len()).filter(|at| lexemes[*at] != " ").collect();
     let words: Vec<String> = places.iter().map(|at| lexemes[*at].to_ascii_lowercase()).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let mut levels: Vec<Level<'_>> = Vec::new();
+    let mut levels: Vec<QueryLevel<'_>> = Vec::new();
     for at in 0..words.len() {
         let (before, rest) = words.split_at(at);
         if let ["(", next, ..] = rest {
             let is_table = matches!(before, [.., "from" | "join" | "as" | "materialized"])
                 && levels.last().is_none_or(|outer| outer.is_table);
             let is_query = matches!(*next, "select" | "with");
-            levels.push(Level { is_query, is_table, paged_by: None });
+            levels.push(QueryLevel { is_query, is_table, paged_by: None });
         } else if rest[0] == ")" {
             levels.pop();
         } else if let [.., column, ">"] | [.., column, ">", "="] = before
@@ -174,17 +174,17 @@ fn without_page_limits(mut lexemes: Vec<&str>) -> Vec<&str> {
 }
 
 /// Whether a subquery has kept a limit, and may return further rows for a later `$offset`.
-pub(super) fn may_page(tokens: &[Token]) -> bool {
+pub(super) fn may_page(tokens: &[QueryToken]) -> bool {
     let is_limit = |word: &&str| ["limit", "fetch"].iter().any(|it| word.eq_ignore_ascii_case(it));
-    let has_limit = |token: &Token| match token {
-        Token::Sql(sql) => lexemes(sql).unwrap_or_default().iter().any(is_limit),
+    let has_limit = |token: &QueryToken| match token {
+        QueryToken::Sql(sql) => lexemes(sql).unwrap_or_default().iter().any(is_limit),
         _ => false,
     };
-    tokens.contains(&Token::Offset) && tokens.iter().any(has_limit)
+    tokens.contains(&QueryToken::Offset) && tokens.iter().any(has_limit)
 }
 
 /// Words, quoted texts and single characters. A run of white space and comments is one blank.
-pub(in crate::config) fn lexemes(mut rest: &str) -> Result<Vec<&str>, Words> {
+pub(in crate::config) fn lexemes(mut rest: &str) -> Result<Vec<&str>, FindingText> {
     let mut all: Vec<&str> = Vec::new();
     while let Some(first) = rest.chars().next() {
         let is_escaped = all.last().is_some_and(|word| word.eq_ignore_ascii_case("e"));

@@ -17,7 +17,7 @@ fn parse(keys: &str) -> Result<(Arc<DeliveryPlan>, Arc<PollPlan>), String> {
 /// The query with its placeholders in braces.
 fn rewritten(query: &str) -> Option<String> {
     let show = |token| match token {
-        Token::Sql(sql) => sql,
+        QueryToken::Sql(sql) => sql,
         other => format!("{{{other:?}}}"),
     };
     Some(custom_query::parse(query).ok()?.into_iter().map(show).collect())

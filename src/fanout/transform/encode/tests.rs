@@ -10,12 +10,12 @@ use crate::config::parse_avro_schema;
 const ORIGIN_US: u64 = 1_798_520_953_304_000;
 const POINT: &str = r#"{"type":"record","name":"p","fields":[{"name":"x","type":"int"}]}"#;
 
-fn avro_of(schema: &str) -> Encoding {
-    Encoding::Avro(parse_avro_schema(schema.as_bytes()).unwrap())
+fn avro_of(schema: &str) -> PayloadEncoding {
+    PayloadEncoding::Avro(parse_avro_schema(schema.as_bytes()).unwrap())
 }
 
 /// The bytes in hexadecimal.
-fn encoded(encoding: &Encoding, payload: &[u8]) -> Result<String, String> {
+fn encoded(encoding: &PayloadEncoding, payload: &[u8]) -> Result<String, String> {
     let mut out = Vec::new();
     encode(encoding, payload, ORIGIN_US, &mut out).map_err(|error| error.to_string())?;
     Ok(out.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -30,9 +30,9 @@ fn the_bytes_and_the_refusals_are_those_of_iggys_runtime() {
         };
         let encoding = match format {
             "avro" => avro_of(schema),
-            "proto_json" => Encoding::ProtoJson,
-            "proto_text" => Encoding::ProtoText,
-            _ => Encoding::ProtoBytes,
+            "proto_json" => PayloadEncoding::ProtoJson,
+            "proto_text" => PayloadEncoding::ProtoText,
+            _ => PayloadEncoding::ProtoBytes,
         };
         let payload: String = serde_json::from_str(payload).unwrap();
         assert_eq!(
@@ -54,7 +54,9 @@ fn names_and_early_times_are_encoded_and_half_a_character_is_not() {
     assert_eq!(encoded(&twice, br#"{"a":{"x":1},"b":{"x":2}}"#).unwrap(), "020204");
     let time = avro_of(r#"{"type":"long","logicalType":"timestamp-millis"}"#);
     assert_eq!(encoded(&time, b"5").unwrap(), "0a");
-    assert!(encoded(&Encoding::ProtoJson, br#""\ud83d""#).unwrap_err().contains("not Unicode"));
+    assert!(
+        encoded(&PayloadEncoding::ProtoJson, br#""\ud83d""#).unwrap_err().contains("not Unicode")
+    );
     for (payload, cause) in [
         (r#"{"a":{"x":1},"b":{"x":"2"}}"#, "the field \"x\" does not fit"),
         ("{}", "the field \"a\" does not fit"),
@@ -97,7 +99,7 @@ proptest! {
         let mut schema = POINT.as_bytes().to_vec();
         schema[at] = byte;
         if let Ok(root) = parse_avro_schema(&schema) {
-            let outcome = encoded(&Encoding::Avro(root), br#"{"x":"1"}"#);
+            let outcome = encoded(&PayloadEncoding::Avro(root), br#"{"x":"1"}"#);
             prop_assert!(outcome.is_err());
         }
     }

@@ -30,7 +30,7 @@ use crate::ingest::postgres_cdc::schemas::SchemaRoutes;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::statefile::guarded::GuardedTable;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 
 /// Cached routes (I5). Beyond this number the cache is emptied.
@@ -379,7 +379,11 @@ impl RowEncoder {
         // An outbox deletes its rows, and that is no event.
         if why != NoPayload::NoRow {
             let cause = || format!("{} has no message, since {why}", describe(row));
-            batch.producer().outcomes.record((Outcome::Dropped, "without_payload"), 1, cause);
+            batch.producer().outcomes.record(
+                (MessageOutcome::Dropped, "without_payload"),
+                1,
+                cause,
+            );
         }
         if self.warned.insert((why, row.op)) {
             batch.producer().tell(format!(

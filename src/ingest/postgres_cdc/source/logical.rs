@@ -19,7 +19,7 @@ use crate::ingest::postgres_cdc::{Stream, StreamError};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::LogicalHead;
 use crate::pg_wire::replication::{self, Replication};
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 
 /// Stands for the row number in a message's id. No transaction has so many rows.
 const ORDINAL: u64 = 1 << 62;
@@ -109,7 +109,11 @@ impl LogicalMessages {
             Some(size) => batch.refuse(route, message, size as usize),
             None if payload.is_empty() => {
                 let cause = || format!("{} is empty", message.describe());
-                batch.producer().outcomes.record((Outcome::Dropped, "without_payload"), 1, cause);
+                batch.producer().outcomes.record(
+                    (MessageOutcome::Dropped, "without_payload"),
+                    1,
+                    cause,
+                );
                 if !std::mem::replace(has_warned, true) {
                     batch.producer().tell(format!(
                         "without_payload: {} is not sent, since its content is empty; further \

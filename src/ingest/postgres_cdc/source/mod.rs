@@ -57,7 +57,7 @@ use crate::statefile::CaptureState;
 use crate::statefile::guarded::GuardedTable;
 use crate::statefile::routed::Checkpoint;
 use crate::statefile::snapshots::Snapshots as SavedSnapshots;
-use crate::status::advice::Names;
+use crate::status::advice::AdviceNames;
 use crate::status::reason;
 use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
@@ -241,7 +241,7 @@ impl PostgresCdc {
     ) -> Outcome {
         let logged = std::mem::replace(&mut self.logged, done.notes.clone());
         for note in done.notes.iter().filter(|note| !logged.contains(note)) {
-            let fix = Names::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
+            let fix = AdviceNames::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
             let text = format!("{}: {}", note.code, Finding { fix, ..note.clone() });
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }

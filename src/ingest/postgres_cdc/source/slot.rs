@@ -26,7 +26,7 @@ use crate::pg_wire::query::Rows;
 use crate::statefile::markers::is_publication_gap;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
 use crate::status::advice::with_fix;
-use crate::status::outcomes::Outcome;
+use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 
 /// The source's checkpoint, as it is kept up to date.
@@ -129,7 +129,11 @@ impl Slot {
 
     /// Adds a gap to the checkpoint, and counts it as a loss.
     pub fn record_gap(&mut self, cx: &mut SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
-        cx.record((Outcome::Lost, "gap"), 1, &format!("changes from {first} to {last}: {why}"));
+        cx.record(
+            (MessageOutcome::Lost, "gap"),
+            1,
+            &format!("changes from {first} to {last}: {why}"),
+        );
         self.add_gap(cx, first, last, why);
     }
 

@@ -30,7 +30,7 @@ use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
 use crate::ingest::source::{BatchId, Input, Oversized, SourceError};
 use crate::pg_wire::{Lsn, money};
 use crate::statefile::snapshots::{self as saved, MAX_SNAPSHOTS};
-use crate::status::advice::Names;
+use crate::status::advice::AdviceNames;
 use crate::status::reason;
 use crate::status::snapshots::{SnapshotRequest, SnapshotStatus};
 use crate::time::Millis;
@@ -386,7 +386,7 @@ impl Snapshots {
             }
             Interruption::Cut => entry.retry_at = cx.now.mono + RESUME,
             Interruption::Refused(why) | Interruption::Failed(why) => {
-                let why = Names::of(&self.plan.key).fill(&why);
+                let why = AdviceNames::of(&self.plan.key).fill(&why);
                 // A first failure is often a passing one.
                 let wait = if entry.obstacle.is_some() { RETRY * (groups + 1) } else { RETRY / 10 };
                 entry.retry_at = cx.now.mono + wait;

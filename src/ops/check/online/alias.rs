@@ -8,26 +8,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::inventory::{Answers, Survey};
+use super::inventory::{ClusterAnswers, Inventory};
 use crate::batch::TopicName;
 use crate::config::Config;
 use crate::ops::finding::{Class, Finding};
 
 /// A topic on a server, independent of the server's configured name.
-type Node<'a> = (&'a str, &'a TopicName);
+type ServerTopic<'a> = (&'a str, &'a TopicName);
 
 /// One `include` entry.
-struct Edge<'a> {
+struct MirroredTopic<'a> {
     source: &'a str,
-    from: Node<'a>,
-    to: Node<'a>,
+    from: ServerTopic<'a>,
+    to: ServerTopic<'a>,
     /// Whether the entry reads or writes a server that has several names.
     aliased: bool,
 }
 
 /// Reports the problems caused by clusters that are one server.
-pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
-    let names = first_names(survey);
+pub(super) fn findings(plan: &Config, inventory: &Inventory) -> Vec<Finding> {
+    let names = first_names(inventory);
     let mut findings: Vec<Finding> = names
         .iter()
         .filter(|(key, first)| key != first)
@@ -72,9 +72,10 @@ pub(super) fn findings(plan: &Config, survey: &Survey) -> Vec<Finding> {
 }
 
 /// Maps each cluster key to the first key, in sort order, that names the same server.
-fn first_names(survey: &Survey) -> BTreeMap<Arc<str>, Arc<str>> {
-    let reached: Vec<_> = survey.clusters().filter(|(_, answers)| answers.is_reached()).collect();
-    let first = |answers: &Answers| {
+fn first_names(inventory: &Inventory) -> BTreeMap<Arc<str>, Arc<str>> {
+    let reached: Vec<_> =
+        inventory.clusters().filter(|(_, answers)| answers.is_reached()).collect();
+    let first = |answers: &ClusterAnswers| {
         let same = reached.iter().find(|(_, other)| is_same(answers, other));
         same.map(|(key, _)| Arc::clone(key))
     };
@@ -84,13 +85,13 @@ fn first_names(survey: &Survey) -> BTreeMap<Arc<str>, Arc<str>> {
         .collect()
 }
 
-fn is_same(one: &Answers, other: &Answers) -> bool {
+fn is_same(one: &ClusterAnswers, other: &ClusterAnswers) -> bool {
     std::ptr::eq(one, other)
         || (one.nodes == other.nodes
             && one.streams.iter().any(|(name, at)| other.streams.get(name) == Some(at)))
 }
 
-fn edges<'a>(plan: &'a Config, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<Edge<'a>> {
+fn edges<'a>(plan: &'a Config, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<MirroredTopic<'a>> {
     let name = |key: &'a Arc<str>| names.get(key).map_or(&**key, |first| &**first);
     let shared: BTreeSet<&str> =
         names.iter().filter(|(key, first)| key != first).map(|(_, first)| &**first).collect();
@@ -98,7 +99,7 @@ fn edges<'a>(plan: &'a Config, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<E
     for source in &plan.mirrors {
         let (from, to) = (name(&source.from.key), name(&source.to.key));
         for topic in &source.topics {
-            edges.push(Edge {
+            edges.push(MirroredTopic {
                 source: &source.key,
                 from: (from, &topic.upstream),
                 to: (to, &topic.downstream),
@@ -109,10 +110,10 @@ fn edges<'a>(plan: &'a Config, names: &'a BTreeMap<Arc<str>, Arc<str>>) -> Vec<E
     edges
 }
 
-fn leads_to(edges: &[Edge<'_>], start: Node<'_>, end: Node<'_>) -> bool {
+fn leads_to(edges: &[MirroredTopic<'_>], start: ServerTopic<'_>, end: ServerTopic<'_>) -> bool {
     let mut seen = BTreeSet::from([start]);
     loop {
-        let next: Vec<Node<'_>> = edges
+        let next: Vec<ServerTopic<'_>> = edges
             .iter()
             .filter(|edge| seen.contains(&edge.from) && !seen.contains(&edge.to))
             .map(|edge| edge.to)

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::inventory::Survey;
+use super::inventory::Inventory;
 use crate::config::Config;
 use crate::config::access::CongestionControl;
 use crate::ops::finding::Finding;
@@ -22,7 +22,7 @@ struct Algorithms {
 }
 
 /// A note for each distant destination, if this host does not offer BBR.
-pub(super) fn findings(config: &Config, survey: &Survey) -> Vec<Finding> {
+pub(super) fn findings(config: &Config, inventory: &Inventory) -> Vec<Finding> {
     let Some(algorithms) = Algorithms::read() else { return Vec::new() };
     let mirrored = config.mirrors.iter().map(|mirror| &mirror.to.key);
     let routed = config.routed.iter().map(|source| &source.delivery.to.key);
@@ -33,7 +33,7 @@ pub(super) fn findings(config: &Config, survey: &Survey) -> Vec<Finding> {
     });
     automatic
         .filter_map(|key| {
-            let note = algorithms.note(survey.reached(key)?.round_trip)?;
+            let note = algorithms.note(inventory.reached(key)?.round_trip)?;
             Some(Finding::note(format!("clusters.{key}"), note))
         })
         .collect()

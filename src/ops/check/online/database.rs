@@ -40,7 +40,7 @@ pub(super) enum Database {
 
 /// Both sessions of a capture. If the server refuses the second, its error names the missing
 /// privilege.
-struct Sessions {
+struct DatabaseSessions {
     query: PgLink,
     replication: Result<PgLink, ServerError>,
 }
@@ -55,7 +55,7 @@ pub(super) async fn ask(
     failover: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
-    let mut sessions = match Sessions::open(&plan, resolver.clone()).await {
+    let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
         Err(cause) => {
             let standby = of_connection(&plan.postgres, &cause).filter(|_| failover);
@@ -81,7 +81,7 @@ pub(super) async fn ask(
         && failover
         && findings.iter().all(|it| it.code != "failover_version")
     {
-        findings.extend(crate::ops::check::online::database::ask_standbys(&plan, &resolver).await);
+        findings.extend(ask_standbys(&plan, &resolver).await);
     }
     database
 }
@@ -211,8 +211,11 @@ fn options(plan: &CapturePlan, saved: Option<CaptureState>) -> SetupOptions {
     }
 }
 
-impl Sessions {
-    async fn open(plan: &CapturePlan, resolver: Rc<Resolver>) -> Result<Sessions, PgConnError> {
+impl DatabaseSessions {
+    async fn open(
+        plan: &CapturePlan,
+        resolver: Rc<Resolver>,
+    ) -> Result<DatabaseSessions, PgConnError> {
         let query = PgLink::connect(plan.postgres.clone(), false, resolver.clone()).await?;
         let replication = match PgLink::connect(plan.postgres.clone(), true, resolver).await {
             Ok(link) => Ok(link),
@@ -223,7 +226,7 @@ impl Sessions {
                 _ => return Err(cause),
             },
         };
-        Ok(Sessions { query, replication })
+        Ok(DatabaseSessions { query, replication })
     }
 
     async fn all_questions(&mut self, mut setup: Setup) -> Database {

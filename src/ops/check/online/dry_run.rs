@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::inventory::{Look, SavedPositions, Survey, by_topic};
+use super::inventory::{Inventory, SavedPositions, TopicLookup, by_topic};
 use super::selection::Selected;
 use super::{expanded, saved_of, validate};
 use crate::admin_client::{AdminClient, AdminError, try_side_by_side};
@@ -16,7 +16,7 @@ use crate::config::{
 use crate::control::provision::options::{Difference, differences};
 use crate::control::provision::preview::{Preview, Start};
 use crate::iggy_wire::TopicInfo;
-use crate::ops::clusters::Clusters;
+use crate::ops::clusters::MirrorClusters;
 use crate::ops::exit::Exit;
 use crate::ops::finding::Finding;
 use crate::statefile::control::ControlState;
@@ -24,7 +24,7 @@ use crate::statefile::{FeedState, StateFiles};
 
 /// What happens to a destination topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Action {
+pub(crate) enum TopicAction {
     /// `check` has a finding that stops or delays the copy.
     Blocked,
     Create,
@@ -42,9 +42,9 @@ pub(crate) struct OptionOutlook {
 }
 
 #[derive(Debug)]
-pub(crate) struct TopicOutlook {
+pub(crate) struct TopicDryRun {
     pub name: TopicPlan,
-    pub action: Action,
+    pub action: TopicAction,
     pub problem: Option<String>,
     /// The partitions that are created or added.
     pub new_partitions: u32,
@@ -55,19 +55,19 @@ pub(crate) struct TopicOutlook {
 }
 
 #[derive(Debug)]
-pub(crate) struct Outlook {
+pub(crate) struct MirrorDryRun {
     pub selected: Selected,
-    pub topics: Vec<TopicOutlook>,
+    pub topics: Vec<TopicDryRun>,
 }
 
 /// Asks the clusters about one mirror. `running`: a daemon holds the state `files`.
 pub(crate) async fn ask(
     config: &Config,
-    clusters: &Clusters,
+    clusters: &MirrorClusters,
     listed: &MirrorPlan,
     files: &StateFiles,
     running: bool,
-) -> Result<Outlook, (Exit, String)> {
+) -> Result<MirrorDryRun, (Exit, String)> {
     let local = |error: std::io::Error| (Exit::Findings, format!("cannot connect: {error}"));
     let peer = |why: String| (Exit::Peer, format!("source {}: {why}", listed.key));
     let Some(saved) = saved_of(&listed.key, listed, files) else {
@@ -78,24 +78,24 @@ pub(crate) async fn ask(
     selected.failure.as_ref().map_or(Ok(()), |error| Err(peer(error.to_string())))?;
     let alone = Config { routed: Vec::new(), ..expanded(config, std::slice::from_ref(&selected)) };
     let positions = SavedPositions { mirrors: vec![Some(saved.clone())], ..Default::default() };
-    let survey = Survey::take(&alone, positions).await.map_err(local)?;
-    if let Some(finding) = validate::clusters(&survey).iter().find(|it| it.class.is_wrong()) {
+    let inventory = Inventory::take(&alone, positions).await.map_err(local)?;
+    if let Some(finding) = validate::clusters(&inventory).iter().find(|it| it.class.is_wrong()) {
         return Err(peer(format!("{}: {}", finding.subject, finding.seen)));
     }
     let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
     let control = files.control(&plan.key).without_superseded(&saved);
     let mut preview = Preview::new(plan, &options, &saved, &control);
     let by_topic = by_topic(&saved);
-    let facts = Facts { plan, survey: &survey, control: &control, running };
+    let facts = DryRunInput { plan, inventory: &inventory, control: &control, running };
     let mut topics = Vec::new();
     for name in &plan.topics {
         let entries = by_topic.get(&(&name.upstream, &name.downstream));
         let entries = entries.map_or(&[][..], Vec::as_slice);
         let is_discovered = !listed.topics.contains(name);
         let syncs = options.sync_topic_options.unwrap_or(is_discovered);
-        let topic = facts.outlook(name, entries, syncs);
+        let topic = facts.dry_run(name, entries, syncs);
         let info = facts.found(&plan.from.key, &name.upstream);
-        let info = info.filter(|_| topic.action != Action::Blocked);
+        let info = info.filter(|_| topic.action != TopicAction::Blocked);
         let starts = match info.filter(|_| !facts.starts_over(name, entries)) {
             Some(info) => preview.starts(name, is_discovered, entries, info),
             None => BTreeMap::new(),
@@ -110,20 +110,20 @@ pub(crate) async fn ask(
         Ok(topic)
     });
     let topics = topics.await.map_err(|error| peer(error.to_string()))?;
-    Ok(Outlook { selected, topics })
+    Ok(MirrorDryRun { selected, topics })
 }
 
-struct Facts<'a> {
+struct DryRunInput<'a> {
     plan: &'a MirrorPlan,
-    survey: &'a Survey,
+    inventory: &'a Inventory,
     control: &'a ControlState,
     running: bool,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> DryRunInput<'a> {
     fn found(&self, cluster: &str, name: &TopicName) -> Option<&'a TopicInfo> {
-        match self.survey.reached(cluster)?.topics.get(name)? {
-            Look::Found(info) => Some(info),
+        match self.inventory.reached(cluster)?.topics.get(name)? {
+            TopicLookup::Found(info) => Some(info),
             _ => None,
         }
     }
@@ -150,9 +150,9 @@ impl<'a> Facts<'a> {
     }
 
     /// Everything but the amounts.
-    fn outlook(&self, name: &TopicPlan, entries: &[&'a FeedState], syncs: bool) -> TopicOutlook {
+    fn dry_run(&self, name: &TopicPlan, entries: &[&'a FeedState], syncs: bool) -> TopicDryRun {
         let mut findings: Vec<Finding> = Vec::new();
-        let seen = (self.survey, self.control, self.running);
+        let seen = (self.inventory, self.control, self.running);
         validate::topic(self.plan, name, Some(entries.to_vec()), seen, &mut findings);
         let problem = findings.into_iter().find(|it| it.class.is_wrong());
         let problem = problem.filter(|_| !self.starts_over(name, entries)).map(|it| {
@@ -163,12 +163,12 @@ impl<'a> Facts<'a> {
         let creates_upstream = self.plan.on_missing_upstream == OnMissingUpstream::Create;
         let wanted = up.map_or(u32::from(creates_upstream), |it| it.partitions_count);
         let (action, new_partitions) = match down.map(|it| it.partitions_count) {
-            _ if problem.is_some() => (Action::Blocked, 0),
-            None => (Action::Create, wanted),
+            _ if problem.is_some() => (TopicAction::Blocked, 0),
+            None => (TopicAction::Create, wanted),
             Some(have) if have < wanted && self.plan.partitions == Partitions::Preserve => {
-                (Action::Grow, wanted - have)
+                (TopicAction::Grow, wanted - have)
             }
-            Some(_) => (Action::Keep, 0),
+            Some(_) => (TopicAction::Keep, 0),
         };
         let found = up.zip(down).map(|(up, down)| differences(up, down)).unwrap_or_default();
         let option = |it: &Difference| OptionOutlook {
@@ -179,7 +179,7 @@ impl<'a> Facts<'a> {
         };
         let options = found.iter().map(option).collect();
         let name = name.clone();
-        TopicOutlook { name, action, problem, new_partitions, options, messages: 0, bytes: 0 }
+        TopicDryRun { name, action, problem, new_partitions, options, messages: 0, bytes: 0 }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::config::{DeliveryPlan, FilePlan};
 use crate::ingest::file::io::{MAX_PATH_BYTES, Scan, Skip, shown};
 use crate::ops::finding::{Class, Finding};
-use crate::workers::file::Reader;
+use crate::workers::file::FileReader;
 
 /// The skipped paths of one glob that get a finding each.
 const MAX_SHOWN: usize = 10;
@@ -25,7 +25,7 @@ pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Fin
     for glob in &plan.paths {
         let one = FilePlan { paths: vec![glob.clone()], ..FilePlan::clone(plan) };
         let scan = Scan { since: u64::MAX, ..Scan::default() };
-        let mut listing = Reader::new(Arc::new(one)).scan(&scan);
+        let mut listing = FileReader::new(Arc::new(one)).scan(&scan);
         listing.files.retain(|found| found.name.is_some());
         let mut skipped: Vec<_> = listing.skipped.into_iter().map(|it| (it.path, it.why)).collect();
         if listing.files.is_empty() && skipped.is_empty() {

@@ -1,4 +1,4 @@
-//! Queries clusters and databases. The survey is read-only: it creates and grows no topic.
+//! Queries clusters and databases. The inventory is read-only: it creates and grows no topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,16 +46,16 @@ pub(super) struct SavedPositions {
 
 /// The replies of all clusters and databases.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct Inventory {
     /// Every cluster of the sources, by its key.
-    clusters: BTreeMap<Arc<str>, Answers>,
+    clusters: BTreeMap<Arc<str>, ClusterAnswers>,
     /// The database of every source that reads one, by the source's key.
     databases: BTreeMap<SourceKey, Database>,
 }
 
 /// The replies of one cluster.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct ClusterAnswers {
     /// Each address with its connection error, if any, in the order in which a daemon tries them.
     /// The advertised addresses with which TLS fails follow.
     pub addresses: Vec<(String, Option<ConnFailure>)>,
@@ -66,11 +66,11 @@ pub(super) struct Answers {
     /// The topic options that the cluster supports; `None` if it does not report them.
     pub options: Option<BTreeSet<String>>,
     /// The topics a source reads or writes there.
-    pub topics: BTreeMap<TopicName, Look>,
+    pub topics: BTreeMap<TopicName, TopicLookup>,
     /// The logs of the partitions that have a saved position.
-    pub logs: BTreeMap<LogAt, Log>,
+    pub logs: BTreeMap<LogAt, ObservedLog>,
     /// What the user may do; `None` when the cluster does not say.
-    pub access: Option<Access>,
+    pub access: Option<UserAccess>,
     pub round_trip: Duration,
     /// Set if the connection ended before the last request.
     pub broken_off: Option<String>,
@@ -78,7 +78,7 @@ pub(super) struct Answers {
 
 /// The result of a topic lookup.
 #[derive(Debug)]
-pub(super) enum Look {
+pub(super) enum TopicLookup {
     /// The topic exists.
     Found(TopicInfo),
     /// The topic does not exist.
@@ -92,7 +92,7 @@ pub(super) type LogAt = (TopicName, u32, Option<u64>);
 
 /// The observed log of a partition.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Log {
+pub(super) struct ObservedLog {
     /// The next offset that the partition will assign.
     pub end: u64,
     /// The message at the offset that was asked for, if it is still there.
@@ -103,14 +103,14 @@ pub(super) struct Log {
 
 /// The requests for one cluster.
 #[derive(Debug, Default)]
-struct Questions {
+struct ClusterQuestions {
     topics: BTreeSet<TopicName>,
     logs: BTreeSet<LogAt>,
 }
 
-impl Survey {
+impl Inventory {
     /// Queries all clusters and databases concurrently. Must run inside a runtime.
-    pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Survey> {
+    pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Inventory> {
         let resolver = Resolver::new(ResolverThread::for_clusters(&plan.access)?)?;
         let mut asked = Vec::new();
         for (key, questions) in questions(plan, &saved.mirrors) {
@@ -138,27 +138,27 @@ impl Survey {
             let asking = database::ask_polled(poll.clone(), resolver.clone());
             databases.push((source.delivery.key.clone(), monoio::spawn(asking)));
         }
-        let mut survey = Survey::default();
+        let mut inventory = Inventory::default();
         for (key, answers) in asked {
-            survey.clusters.insert(key, answers.await);
+            inventory.clusters.insert(key, answers.await);
         }
         for (key, database) in databases {
             let mut database = database.await;
             if let Some(source) = plan.routed.iter().find(|source| source.delivery.key == key) {
                 super::snapshots::ask(source, &mut database, resolver.clone()).await;
             }
-            survey.databases.insert(key, database);
+            inventory.databases.insert(key, database);
         }
-        Ok(survey)
+        Ok(inventory)
     }
 
     /// All clusters that were asked.
-    pub(super) fn clusters(&self) -> impl Iterator<Item = (&Arc<str>, &Answers)> {
+    pub(super) fn clusters(&self) -> impl Iterator<Item = (&Arc<str>, &ClusterAnswers)> {
         self.clusters.iter()
     }
 
     /// One cluster, if it could be reached.
-    pub(super) fn reached(&self, key: &str) -> Option<&Answers> {
+    pub(super) fn reached(&self, key: &str) -> Option<&ClusterAnswers> {
         self.clusters.get(key).filter(|answers| answers.is_reached())
     }
 
@@ -168,7 +168,7 @@ impl Survey {
     }
 }
 
-impl Answers {
+impl ClusterAnswers {
     pub(super) fn is_reached(&self) -> bool {
         self.addresses.iter().any(|(_, error)| error.is_none())
     }
@@ -179,8 +179,11 @@ pub(super) fn log_at(feed: &FeedState) -> LogAt {
     (feed.upstream.clone(), feed.partition, feed.last.map(|last| last.offset))
 }
 
-fn questions(plan: &Config, saved: &[Option<Vec<FeedState>>]) -> BTreeMap<Arc<str>, Questions> {
-    let mut all: BTreeMap<Arc<str>, Questions> = BTreeMap::new();
+fn questions(
+    plan: &Config,
+    saved: &[Option<Vec<FeedState>>],
+) -> BTreeMap<Arc<str>, ClusterQuestions> {
+    let mut all: BTreeMap<Arc<str>, ClusterQuestions> = BTreeMap::new();
     for (source, saved) in plan.mirrors.iter().zip(saved) {
         let by_topic = by_topic(saved.as_deref().unwrap_or_default());
         // Patterns may select no topic yet.
@@ -215,9 +218,9 @@ async fn ask_cluster(
     cluster: Arc<ClusterPlan>,
     has_tls: bool,
     resolver: Rc<Resolver>,
-    questions: Questions,
-) -> Answers {
-    let mut answers = Answers::default();
+    questions: ClusterQuestions,
+) -> ClusterAnswers {
+    let mut answers = ClusterAnswers::default();
     let dials = side_by_side(&cluster.addresses, async |address| {
         let one = ClusterPlan { addresses: vec![address.clone()], ..ClusterPlan::clone(&cluster) };
         let client = AdminClient::new(&Arc::new(one), &resolver);
@@ -277,8 +280,12 @@ async fn untrusted_nodes(
     untrusted.await.into_iter().flatten().collect()
 }
 
-impl Answers {
-    async fn fill(&mut self, client: &AdminClient, questions: Questions) -> Result<(), AdminError> {
+impl ClusterAnswers {
+    async fn fill(
+        &mut self,
+        client: &AdminClient,
+        questions: ClusterQuestions,
+    ) -> Result<(), AdminError> {
         let general = [Request::ClusterMetadata, Request::Streams, Request::DescribeTopicOptions];
         let replies =
             try_side_by_side(general, async |request| or_refusal(client.ask(request).await));
@@ -298,18 +305,18 @@ impl Answers {
         }
         let topics = try_side_by_side(questions.topics, async |name| {
             let look = match or_refusal(client.topic(&name).await)? {
-                Ok(Some(info)) => Look::Found(info),
-                Ok(None) => Look::Missing,
-                Err(error) => Look::Refused(error),
+                Ok(Some(info)) => TopicLookup::Found(info),
+                Ok(None) => TopicLookup::Missing,
+                Err(error) => TopicLookup::Refused(error),
             };
             Ok((name, look))
         });
         self.topics.extend(topics.await?);
         // This needs the open connection, which the poll of a large message ends.
-        self.access = Access::ask(client, &self.topics).await?;
+        self.access = UserAccess::ask(client, &self.topics).await?;
         let logs = try_side_by_side(questions.logs, async |at| {
             let (name, partition, offset) = &at;
-            let Some(Look::Found(info)) = self.topics.get(name) else { return Ok(None) };
+            let Some(TopicLookup::Found(info)) = self.topics.get(name) else { return Ok(None) };
             let partition = client.partition_at_any_node(name, *partition).with_sizes_of(info);
             Ok(look_at(&partition, *offset).await?.map(|log| (at, log)))
         });
@@ -322,7 +329,7 @@ impl Answers {
 async fn look_at(
     partition: &PartitionClient<'_>,
     offset: Option<u64>,
-) -> Result<Option<Log>, AdminError> {
+) -> Result<Option<ObservedLog>, AdminError> {
     let from = offset.map_or(PollFrom::Last, PollFrom::Offset);
     let polled = match partition.poll_once(from, 1, MESSAGE_REPLY_LIMIT).await {
         Err(error) if error.refusal().is_some() || error.is_too_large() => return Ok(None),
@@ -338,7 +345,7 @@ async fn look_at(
     let message = message.map(|message| fingerprint(&message));
     let is_skipped = message.is_none() && !records.is_empty();
     let is_in_hole = is_skipped && begins_below(partition, offset).await;
-    Ok(Some(Log { end, message, is_in_hole }))
+    Ok(Some(ObservedLog { end, message, is_in_hole }))
 }
 
 /// Whether the log is known to have a message below the offset.
@@ -369,7 +376,7 @@ const IDENTITY_LEN: usize = 16;
 /// Grants name numeric ids, and a user without `read_stream` is not told a stream's id. Such a
 /// stream is recognized among the granted ones by the creation time of one of its topics.
 #[derive(Debug)]
-pub(super) struct Access {
+pub(super) struct UserAccess {
     grants: Grants,
     /// The ids that each stream may have, or none if it does not exist. `None` stands for any id
     /// without a grant.
@@ -377,17 +384,17 @@ pub(super) struct Access {
     topics: BTreeMap<TopicName, u32>,
 }
 
-impl Access {
+impl UserAccess {
     /// `None` if the cluster does not tell the user's grants.
     pub async fn ask(
         client: &AdminClient,
-        topics: &BTreeMap<TopicName, Look>,
-    ) -> Result<Option<Access>, AdminError> {
+        topics: &BTreeMap<TopicName, TopicLookup>,
+    ) -> Result<Option<UserAccess>, AdminError> {
         let me = query(client, Query::Me).await?.unwrap_or_default();
         let Some(user) = u32_at(&me, 4) else { return Ok(None) };
         let user = query(client, Query::User(user)).await?.unwrap_or_default();
         let Some(grants) = Grants::decode(&user) else { return Ok(None) };
-        let mut access = Access { grants, streams: BTreeMap::new(), topics: BTreeMap::new() };
+        let mut access = UserAccess { grants, streams: BTreeMap::new(), topics: BTreeMap::new() };
         // This right includes all others.
         if access.grants.allows(Right::CreateStream, None, None) {
             return Ok(Some(access));
@@ -395,7 +402,7 @@ impl Access {
         let named = |name: &str| {
             WireIdentifier::named(name).map_err(|error| AdminError::malformed(client.key(), error))
         };
-        let found = topics.iter().filter(|(_, look)| matches!(look, Look::Found(_)));
+        let found = topics.iter().filter(|(_, look)| matches!(look, TopicLookup::Found(_)));
         let topic_ids = try_side_by_side(found.clone(), async |(name, _)| {
             let reply = query(client, Query::Topic(named(&name.stream)?, named(&name.topic)?));
             Ok(u32_at(&reply.await?.unwrap_or_default(), 0).map(|id| (name.clone(), id)))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::inventory::{Look, Survey};
+use super::inventory::{Inventory, TopicLookup};
 use super::selection::Selected;
 use crate::batch::TopicName;
 use crate::config::{
@@ -14,9 +14,13 @@ use crate::iggy_wire::grants::Right;
 use crate::ops::finding::{Class, Finding};
 
 /// One finding for each grant that a source lacks.
-pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) -> Vec<Finding> {
+pub(super) fn findings(
+    plan: &Config,
+    selected: &[Selected],
+    inventory: &Inventory,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (key, answers) in survey.clusters() {
+    for (key, answers) in inventory.clusters() {
         if answers.is_reached() && answers.broken_off.is_none() && answers.access.is_none() {
             let seen = "does not report the user's grants, so only the right to read is tested";
             findings.push(Finding::note(format!("clusters.{key}"), seen.to_owned()));
@@ -24,7 +28,7 @@ pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) ->
     }
     for (listed, Selected { plan: source, .. }) in plan.mirrors.iter().zip(selected) {
         let (mut needs, options) =
-            (Needs::new(&source.key, survey), plan.mirror_options(&source.key));
+            (Needs::new(&source.key, inventory), plan.mirror_options(&source.key));
         needs.mirror(source);
         needs.option_sync(listed, source, &options);
         needs.later_topics(source, &options);
@@ -34,7 +38,7 @@ pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) ->
         findings.extend(needs.findings);
     }
     for source in &plan.routed {
-        let mut needs = Needs::new(&source.delivery.key, survey);
+        let mut needs = Needs::new(&source.delivery.key, inventory);
         if let Some(mirror) = source.mirror() {
             for topic in &mirror.topics {
                 needs.upstream(&mirror.from.key, &topic.upstream, mirror.on_missing_upstream);
@@ -49,15 +53,15 @@ pub(super) fn findings(plan: &Config, selected: &[Selected], survey: &Survey) ->
 /// Collects the findings of one source.
 struct Needs<'a> {
     source: &'a str,
-    survey: &'a Survey,
+    inventory: &'a Inventory,
     /// The clusters and grants that were reported.
     reported: BTreeSet<(String, String)>,
     findings: Vec<Finding>,
 }
 
 impl<'a> Needs<'a> {
-    fn new(source: &'a str, survey: &'a Survey) -> Needs<'a> {
-        Needs { source, survey, reported: BTreeSet::new(), findings: Vec::new() }
+    fn new(source: &'a str, inventory: &'a Inventory) -> Needs<'a> {
+        Needs { source, inventory, reported: BTreeSet::new(), findings: Vec::new() }
     }
 
     fn mirror(&mut self, plan: &MirrorPlan) {
@@ -66,7 +70,7 @@ impl<'a> Needs<'a> {
             let up = self.look(from, &topic.upstream);
             self.upstream(from, &topic.upstream, plan.on_missing_upstream);
             self.destination(to, &topic.downstream, plan.auto_create);
-            if let (Some(Look::Found(up)), Some(Look::Found(down))) =
+            if let (Some(TopicLookup::Found(up)), Some(TopicLookup::Found(down))) =
                 (up, self.look(to, &topic.downstream))
                 && plan.auto_create
                 && plan.partitions != Partitions::Balanced
@@ -82,7 +86,7 @@ impl<'a> Needs<'a> {
     fn option_sync(&mut self, listed: &MirrorPlan, plan: &MirrorPlan, options: &MirrorOptions) {
         for topic in &plan.topics {
             let up = self.look(&plan.from.key, &topic.upstream);
-            if let (Some(Look::Found(up)), Some(Look::Found(down))) =
+            if let (Some(TopicLookup::Found(up)), Some(TopicLookup::Found(down))) =
                 (up, self.look(&plan.to.key, &topic.downstream))
                 && options.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
             {
@@ -119,12 +123,12 @@ impl<'a> Needs<'a> {
     fn dead_letters(&mut self, plan: &MirrorPlan, topic: &TopicName) {
         let (to, subject) = (&*plan.to.key, format!("sources.{}: {topic}", self.source));
         match self.look(to, topic) {
-            Some(Look::Refused(error)) => {
+            Some(TopicLookup::Refused(error)) => {
                 self.findings.push(crate::ops::check::online::validate::refused(
                     subject, to, topic, *error, true,
                 ));
             }
-            Some(Look::Missing) if !plan.auto_create => self.findings.push(Finding {
+            Some(TopicLookup::Missing) if !plan.auto_create => self.findings.push(Finding {
                 class: Class::Other,
                 expected: "a topic for dead letters, since auto_create = false".to_owned(),
                 advice: "create it, or set auto_create = true".to_owned(),
@@ -143,7 +147,8 @@ impl<'a> Needs<'a> {
         let (to, routing) = (&*plan.to.key, &plan.routing);
         for topic in plan.literals() {
             self.destination(to, &topic, plan.auto_create);
-            if plan.exactly_once.is_some() && matches!(self.look(to, &topic), Some(Look::Found(_)))
+            if plan.exactly_once.is_some()
+                && matches!(self.look(to, &topic), Some(TopicLookup::Found(_)))
             {
                 self.need(to, &topic, Right::Poll, "read it back", ", or remove exactly_once");
             }
@@ -166,7 +171,7 @@ impl<'a> Needs<'a> {
     }
 
     fn upstream(&mut self, cluster: &str, topic: &TopicName, policy: OnMissingUpstream) {
-        if let (Some(Look::Missing), OnMissingUpstream::Create) =
+        if let (Some(TopicLookup::Missing), OnMissingUpstream::Create) =
             (self.look(cluster, topic), policy)
         {
             self.creation(cluster, topic);
@@ -175,15 +180,15 @@ impl<'a> Needs<'a> {
 
     fn destination(&mut self, cluster: &str, topic: &TopicName, auto_create: bool) {
         match self.look(cluster, topic) {
-            Some(Look::Found(_)) => self.need(cluster, topic, Right::Send, "send to it", ""),
-            Some(Look::Missing) if auto_create => self.creation(cluster, topic),
+            Some(TopicLookup::Found(_)) => self.need(cluster, topic, Right::Send, "send to it", ""),
+            Some(TopicLookup::Missing) if auto_create => self.creation(cluster, topic),
             _ => {}
         }
     }
 
     /// A user who may create a topic may also read it and send to it.
     fn creation(&mut self, cluster: &str, topic: &TopicName) {
-        let access = self.survey.reached(cluster).and_then(|answers| answers.access.as_ref());
+        let access = self.inventory.reached(cluster).and_then(|answers| answers.access.as_ref());
         let Some(right) = access.map(|access| access.creation(topic)) else { return };
         let (action, instead) = match right {
             Right::CreateStream => {
@@ -195,7 +200,7 @@ impl<'a> Needs<'a> {
     }
 
     fn need(&mut self, cluster: &str, name: &TopicName, right: Right, action: &str, instead: &str) {
-        let access = self.survey.reached(cluster).and_then(|answers| answers.access.as_ref());
+        let access = self.inventory.reached(cluster).and_then(|answers| answers.access.as_ref());
         let Some(allows) = access.map(|access| access.allows(right, name)) else { return };
         let grant = right.grant(&name.stream, &name.topic);
         if allows == Some(true) || !self.reported.insert((cluster.to_owned(), grant.clone())) {
@@ -218,7 +223,7 @@ impl<'a> Needs<'a> {
         });
     }
 
-    fn look(&self, cluster: &str, topic: &TopicName) -> Option<&'a Look> {
-        self.survey.reached(cluster)?.topics.get(topic)
+    fn look(&self, cluster: &str, topic: &TopicName) -> Option<&'a TopicLookup> {
+        self.inventory.reached(cluster)?.topics.get(topic)
     }
 }

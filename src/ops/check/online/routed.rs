@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::database::Database;
-use super::inventory::{Answers, Look, Survey};
+use super::inventory::{ClusterAnswers, Inventory, TopicLookup};
 use super::validate::refused;
 use crate::batch::TopicName;
 use crate::config::{
@@ -17,9 +17,9 @@ use crate::ops::finding::{Class, Finding};
 use crate::shard::event::{PgConnError, TlsFault};
 
 /// All findings about one source. `running`: a daemon moves its position during the check.
-pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> Vec<Finding> {
+pub(super) fn findings(source: &RoutedPlan, inventory: &Inventory, running: bool) -> Vec<Finding> {
     let plan = &*source.delivery;
-    let mut findings = match source.postgres().zip(survey.database(&plan.key)) {
+    let mut findings = match source.postgres().zip(inventory.database(&plan.key)) {
         None => Vec::new(),
         Some((postgres, Database::Judged(found))) => {
             let daemon = running.then_some(postgres.login().application_name);
@@ -34,11 +34,11 @@ pub(super) fn findings(source: &RoutedPlan, survey: &Survey, running: bool) -> V
             advice: "check again; if the error persists, see the server's log and load".to_owned(),
         }],
     };
-    if let Some(answers) = survey.reached(&plan.to.key) {
+    if let Some(answers) = inventory.reached(&plan.to.key) {
         let table = if source.postgres().is_some() { ".routing" } else { "" };
-        findings.extend(Destinations { plan, answers, table }.findings());
+        findings.extend(NamedDestinations { plan, answers, table }.findings());
         findings.extend(plan.literals().into_iter().filter_map(|topic| {
-            let Look::Found(info) = answers.topics.get(&topic)? else { return None };
+            let TopicLookup::Found(info) = answers.topics.get(&topic)? else { return None };
             snapshot_order::existing_topic(source, &topic.to_string(), info.partitions_count)
         }));
     }
@@ -131,25 +131,25 @@ fn tls(fault: TlsFault) -> &'static str {
 }
 
 /// The destinations that the configuration names in full.
-struct Destinations<'a> {
+struct NamedDestinations<'a> {
     /// The sub-table of the source that holds `topic_defaults`.
     table: &'static str,
     plan: &'a DeliveryPlan,
-    answers: &'a Answers,
+    answers: &'a ClusterAnswers,
 }
 
-impl Destinations<'_> {
+impl NamedDestinations<'_> {
     fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut missing = false;
         for topic in self.plan.literals() {
             match self.answers.topics.get(&topic) {
-                Some(Look::Found(info)) => findings.extend(self.durability(&topic, info)),
-                Some(Look::Missing) => {
+                Some(TopicLookup::Found(info)) => findings.extend(self.durability(&topic, info)),
+                Some(TopicLookup::Missing) => {
                     missing = true;
                     findings.push(self.missing(&topic));
                 }
-                Some(Look::Refused(error)) => {
+                Some(TopicLookup::Refused(error)) => {
                     let cluster = &self.plan.to.key;
                     findings.push(refused(self.subject(&topic), cluster, &topic, *error, true));
                 }
@@ -231,23 +231,25 @@ impl Destinations<'_> {
 pub(super) fn upstream_cluster_findings(
     delivery: &DeliveryPlan,
     plan: &RoutedMirrorPlan,
-    survey: &Survey,
+    inventory: &Inventory,
 ) -> Vec<Finding> {
     let from = &plan.from.key;
-    let look = |cluster: &str, name: &TopicName| survey.reached(cluster)?.topics.get(name);
+    let look = |cluster: &str, name: &TopicName| inventory.reached(cluster)?.topics.get(name);
     let destinations = delivery.literals();
-    let judge = |name: &TopicName| {
+    let validator = |name: &TopicName| {
         let subject = format!("sources.{}: {name}", delivery.key);
         let (class, seen, expected, advice) = match look(from, name)? {
-            Look::Refused(error) => return Some(refused(subject, from, name, *error, false)),
-            Look::Missing if plan.on_missing_upstream == OnMissingUpstream::Create => {
+            TopicLookup::Refused(error) => {
+                return Some(refused(subject, from, name, *error, false));
+            }
+            TopicLookup::Missing if plan.on_missing_upstream == OnMissingUpstream::Create => {
                 let seen = format!(
                     "does not exist on cluster {from}; it will be created with one partition \
                      (on_missing_upstream = \"create\")"
                 );
                 return Some(Finding::note(subject, seen));
             }
-            Look::Missing => (
+            TopicLookup::Missing => (
                 match plan.on_missing_upstream {
                     OnMissingUpstream::Fail => Class::Other,
                     _ => Class::Warning,
@@ -256,8 +258,8 @@ pub(super) fn upstream_cluster_findings(
                 "a topic to read",
                 "create it, or correct include",
             ),
-            Look::Found(up) => match look(&delivery.to.key, name)? {
-                Look::Found(down)
+            TopicLookup::Found(up) => match look(&delivery.to.key, name)? {
+                TopicLookup::Found(down)
                     if down.created_at == up.created_at && destinations.contains(name) =>
                 {
                     (
@@ -273,5 +275,5 @@ pub(super) fn upstream_cluster_findings(
         let (expected, advice) = (expected.to_owned(), advice.to_owned());
         Some(Finding { class, subject, seen, expected, advice })
     };
-    plan.topics.iter().filter_map(|topic| judge(&topic.upstream)).collect()
+    plan.topics.iter().filter_map(|topic| validator(&topic.upstream)).collect()
 }

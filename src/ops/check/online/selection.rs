@@ -10,10 +10,10 @@ use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark::Origin;
 use crate::iggy_wire::{Reply, Request};
-use crate::ops::clusters::Clusters;
+use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
-use crate::ops::topics::{self, Refusal, Topics};
-use crate::status::advice::Names;
+use crate::ops::topics::{self, DiscoveredTopics, Refusal};
+use crate::status::advice::AdviceNames;
 use crate::status::reason;
 
 /// A mirror whose patterns are expanded.
@@ -38,18 +38,22 @@ impl Selected {
         Selected { plan: plan.clone(), excluded, refused, skipped, deleted, failure }
     }
 
-    pub(super) async fn ask(config: &Config, plan: &MirrorPlan, clusters: &Clusters) -> Selected {
+    pub(super) async fn ask(
+        config: &Config,
+        plan: &MirrorPlan,
+        clusters: &MirrorClusters,
+    ) -> Selected {
         let mut selected = Selected::listed(plan);
         let filled = selected.fill(config, clusters).await;
         selected.failure = filled.err();
         selected
     }
 
-    async fn fill(&mut self, config: &Config, clusters: &Clusters) -> Result<(), AdminError> {
+    async fn fill(&mut self, config: &Config, clusters: &MirrorClusters) -> Result<(), AdminError> {
         let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
         // This comes first, so that a topic that is created meanwhile does not seem left out.
         let mut left_out = matching(&options.selection, &clusters.up).await?;
-        let Topics { plan, refused, deleted, copies } =
+        let DiscoveredTopics { plan, refused, deleted, copies } =
             topics::discover(config, &self.plan, clusters).await?;
         let skipped =
             copies.iter().map(|(topic, origin)| (topic.upstream.clone(), self.why(origin)));
@@ -131,7 +135,7 @@ impl Selected {
         findings.extend(self.refused.iter().map(|it| Finding {
             class: Class::Other,
             expected: expected(it).to_owned(),
-            advice: Names::default().with("topic", &it.upstream).fill(it.reason.advice),
+            advice: AdviceNames::default().with("topic", &it.upstream).fill(it.reason.advice),
             ..about(&it.upstream, &format!("is not copied: {}", it.why))
         }));
         let skipped = self.skipped.iter();

@@ -1,10 +1,9 @@
 //! Compares the clusters' replies with the plan and the saved positions, without I/O.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::LISTED_TOPICS;
-use super::inventory::{Answers, Log, Look, Survey, by_topic, log_at};
+use super::inventory::{ClusterAnswers, Inventory, ObservedLog, TopicLookup, by_topic, log_at};
 use crate::batch::TopicName;
 use crate::config::{
     MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
@@ -18,15 +17,15 @@ use crate::ops::finding::{Class, Finding};
 use crate::shard::mirror::stop::divergence_reason;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, StopCause};
-use crate::status::advice::Names;
+use crate::status::advice::AdviceNames;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
 /// Reports which clusters are reachable and accept the login.
-pub(super) fn clusters(survey: &Survey) -> Vec<Finding> {
+pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (key, answers) in survey.clusters() {
+    for (key, answers) in inventory.clusters() {
         let subject = format!("clusters.{key}");
         // A daemon tries the addresses in order and stops at one that refuses it.
         let mut usable = false;
@@ -124,13 +123,13 @@ fn site_advice(up: Duration, down: Duration) -> Option<String> {
 /// Checks one source. `saved` holds its positions, or `None` if it would not start.
 pub(super) fn source(
     source: &MirrorPlan,
-    survey: &Survey,
+    inventory: &Inventory,
     saved: Option<&[FeedState]>,
     control: &ControlState,
     running: bool,
     findings: &mut Vec<Finding>,
 ) {
-    let round_trip = |key: &str| survey.reached(key).map(|answers| answers.round_trip);
+    let round_trip = |key: &str| inventory.reached(key).map(|answers| answers.round_trip);
     if let Some((up, down)) = round_trip(&source.from.key).zip(round_trip(&source.to.key)) {
         let note = |seen| Finding::note(format!("sources.{}", source.key), seen);
         findings.extend(site_advice(up, down).map(note));
@@ -138,7 +137,7 @@ pub(super) fn source(
     let mut by_topic = by_topic(saved.unwrap_or_default());
     for name in &source.topics {
         let entries = by_topic.remove(&(&name.upstream, &name.downstream)).unwrap_or_default();
-        topic(source, name, saved.map(|_| entries), (survey, control, running), findings);
+        topic(source, name, saved.map(|_| entries), (inventory, control, running), findings);
     }
     for feed in by_topic.into_values().flatten() {
         if feed.partition == 0 {
@@ -159,65 +158,65 @@ pub(super) fn topic(
     source: &MirrorPlan,
     topic: &TopicPlan,
     entries: Option<Vec<&FeedState>>,
-    (survey, control, running): (&Survey, &ControlState, bool),
+    (inventory, control, running): (&Inventory, &ControlState, bool),
     findings: &mut Vec<Finding>,
 ) {
-    let (up, down) = (survey.reached(&source.from.key), survey.reached(&source.to.key));
+    let (up, down) = (inventory.reached(&source.from.key), inventory.reached(&source.to.key));
     let before = findings.len();
-    let mut judge = Judge { source, topic, up, down, entries, running, findings };
-    judge.all();
-    if judge.findings[before..].iter().all(|it| it.class == Class::Note) {
-        judge.saved_stops(control);
+    let mut validator = TopicValidator { source, topic, up, down, entries, running, findings };
+    validator.all();
+    if validator.findings[before..].iter().all(|it| it.class == Class::Note) {
+        validator.saved_stops(control);
     }
 }
 
-struct Judge<'a> {
+struct TopicValidator<'a> {
     source: &'a MirrorPlan,
     topic: &'a TopicPlan,
-    up: Option<&'a Answers>,
-    down: Option<&'a Answers>,
+    up: Option<&'a ClusterAnswers>,
+    down: Option<&'a ClusterAnswers>,
     /// Saved entries of this topic; `None` when the source would not start.
     entries: Option<Vec<&'a FeedState>>,
     running: bool,
     findings: &'a mut Vec<Finding>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> TopicValidator<'a> {
     fn all(&mut self) {
         let up = self.up.and_then(|answers| answers.topics.get(&self.topic.upstream));
         let down = self.down.and_then(|answers| answers.topics.get(&self.topic.downstream));
         let upstream = match up {
-            Some(Look::Found(info))
+            Some(TopicLookup::Found(info))
                 if self.saved().iter().any(|it| it.is_reversed(info.created_at)) =>
             {
                 let seen = "is the topic that the saved positions were copied to".to_owned();
                 let (expected, advice) = ("the topic that was copied", reason::REVERSED.advice);
                 return self.wrong(&self.topic.upstream, seen, expected, advice);
             }
-            Some(Look::Found(info)) => {
+            Some(TopicLookup::Found(info)) => {
                 self.upstream_identity(info);
                 Some(info)
             }
-            Some(Look::Missing) => {
+            Some(TopicLookup::Missing) => {
                 self.upstream_missing();
                 None
             }
-            Some(Look::Refused(error)) => {
+            Some(TopicLookup::Refused(error)) => {
                 self.refused(&self.source.from.key, &self.topic.upstream, *error, false);
                 None
             }
             None => None,
         };
         match down {
-            Some(Look::Found(info)) => {
+            Some(TopicLookup::Found(info)) => {
                 self.destination_identity(info);
                 self.destination_content(info);
                 if let Some(upstream) = upstream {
                     self.partitions(upstream, info);
                 }
             }
-            Some(Look::Missing) => self.destination_missing(upstream),
-            Some(Look::Refused(error)) => {
+            Some(TopicLookup::Missing) => self.destination_missing(upstream),
+            Some(TopicLookup::Refused(error)) => {
                 self.refused(&self.source.to.key, &self.topic.downstream, *error, true);
             }
             None => {}
@@ -253,7 +252,7 @@ impl<'a> Judge<'a> {
             let partition = partition.unwrap_or_default();
             let seen =
                 format!("partition {partition} stopped with {}: {}", stop.reason, stop.detail);
-            let names = Names::default().with("position", stop.position);
+            let names = AdviceNames::default().with("position", stop.position);
             let advice =
                 names.with("position+1", stop.position.saturating_add(1)).fill(reason.advice);
             self.wrong(&self.topic.upstream, seen, "no saved stop", &about(partition, &advice));
@@ -326,13 +325,13 @@ impl<'a> Judge<'a> {
         }
         let saved = self.saved();
         let log = |feed: &FeedState| self.up?.logs.get(&log_at(feed)).copied();
-        let logs: Vec<(&FeedState, Log)> =
+        let logs: Vec<(&FeedState, ObservedLog)> =
             saved.iter().filter_map(|feed| Some((*feed, log(feed)?))).collect();
         self.upstream_log(&logs);
     }
 
     /// Checks that each partition's log still holds the last copied message.
-    fn upstream_log(&mut self, logs: &[(&FeedState, Log)]) {
+    fn upstream_log(&mut self, logs: &[(&FeedState, ObservedLog)]) {
         let short = logs.iter().find_map(|(feed, log)| {
             (log.end < feed.position).then_some((feed.partition, log.end, feed.position))
         });
@@ -524,14 +523,16 @@ impl<'a> Judge<'a> {
             subject: self.subject(topic),
             seen,
             expected: expected.to_owned(),
-            advice: Names::of(&self.source.key).with("topic", &self.topic.upstream).fill(advice),
+            advice: AdviceNames::of(&self.source.key)
+                .with("topic", &self.topic.upstream)
+                .fill(advice),
         });
     }
 }
 
 /// The advice for one partition.
 fn about(partition: u32, advice: &str) -> String {
-    Names::default().with("partition", partition).fill(advice)
+    AdviceNames::default().with("partition", partition).fill(advice)
 }
 
 /// Reports that the cluster refused the topic lookup. `sends`: the source writes to it.

@@ -10,7 +10,7 @@ use crate::statefile::FeedState;
 
 /// What is known of a partition apart from the search's verdict.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Evidence {
+pub(crate) struct PartitionEvidence {
     /// The saved entry was made from one of the opposite direction.
     pub is_reversed: bool,
     /// The offset at which upstream begins, if that was read.
@@ -40,7 +40,7 @@ pub(crate) struct Agreement {
 pub(crate) fn trimmed_position(
     own: Option<&FeedState>,
     (end, upstream_end): (u64, u64),
-    seen: &Evidence,
+    seen: &PartitionEvidence,
 ) -> Option<u64> {
     let saved = own.filter(|saved| saved.position <= upstream_end && !seen.has_changed)?;
     (saved.map().downstream(saved.position) == Some(end)).then_some(saved.position)
@@ -50,7 +50,7 @@ pub(crate) fn agreed(
     verdict: &Verdict,
     identity: &Identity,
     saved: Option<&FeedState>,
-    seen: &Evidence,
+    seen: &PartitionEvidence,
 ) -> Option<Agreement> {
     let own = saved.filter(|saved| identity.is_of(saved));
     let (known, map) = (own.map(|it| it.position), own.map(FeedState::map).unwrap_or_default());
@@ -113,7 +113,7 @@ fn refill(
     identity: &Identity,
     saved: Option<&FeedState>,
     end: u64,
-    seen: &Evidence,
+    seen: &PartitionEvidence,
 ) -> Option<u64> {
     if seen.is_reversed || seen.has_changed {
         return seen.earliest;
@@ -127,7 +127,7 @@ fn after_failover(
     own: Option<&FeedState>,
     is_empty: bool,
     upstream_end: u64,
-    seen: &Evidence,
+    seen: &PartitionEvidence,
 ) -> Option<u64> {
     match own.filter(|own| !seen.has_changed && own.position <= upstream_end) {
         Some(own) if seen.is_trimmed => Some(own.position),

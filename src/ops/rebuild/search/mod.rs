@@ -22,7 +22,6 @@ pub mod sift;
 
 use self::fork::Fork;
 use self::matching::{Matcher, Place};
-use self::refusal::Refusal;
 pub use self::refusal::Refusal;
 use self::sift::Sift;
 use crate::batch::{Fingerprint, OffsetMap, target};
@@ -53,13 +52,13 @@ const TRIES: u32 = 8;
 /// The search for the position of one partition.
 #[derive(Debug)]
 pub struct Search {
-    stage: Stage,
+    stage: SearchStage,
     accept: Option<u64>,
     /// The partition's message count on each side. An empty reply is not trusted if the count is
     /// above zero.
     counted: Counted,
     end: u64,
-    tail: Tail,
+    tail: DestinationTail,
     below: LastBelow,
     upstream_end: u64,
     matcher: Matcher,
@@ -93,7 +92,7 @@ pub struct Counted {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum SearchStage {
     End,
     Tail,
     UpstreamEnd,
@@ -115,11 +114,11 @@ impl Search {
     /// mapping of the same two topics.
     pub fn new(accept: Option<u64>, counted: Counted, map: Option<OffsetMap>) -> Search {
         Search {
-            stage: Stage::End,
+            stage: SearchStage::End,
             accept,
             counted,
             end: 0,
-            tail: Tail::default(),
+            tail: DestinationTail::default(),
             below: LastBelow::default(),
             upstream_end: 0,
             matcher: Matcher::new(Vec::new()),
@@ -143,22 +142,24 @@ impl Search {
         let side = self.side();
         let limit = if self.wide { LARGEST_REPLY } else { REPLY_LIMIT };
         let (from, count) = match self.stage {
-            Stage::End | Stage::UpstreamEnd => (PollFrom::Last, 1),
-            Stage::Below(_) => (PollFrom::Offset(self.below.probe().unwrap_or(0)), 1),
-            Stage::First(_) => (PollFrom::First, 1),
+            SearchStage::End | SearchStage::UpstreamEnd => (PollFrom::Last, 1),
+            SearchStage::Below(_) => (PollFrom::Offset(self.below.probe().unwrap_or(0)), 1),
+            SearchStage::First(_) => (PollFrom::First, 1),
             // A second poll must confirm that a log begins above 0.
-            Stage::Scan if self.cursor == 0 && self.jump.is_some() => (PollFrom::First, self.count),
-            Stage::Tail | Stage::Scan | Stage::Sift(_) => {
+            SearchStage::Scan if self.cursor == 0 && self.jump.is_some() => {
+                (PollFrom::First, self.count)
+            }
+            SearchStage::Tail | SearchStage::Scan | SearchStage::Sift(_) => {
                 (PollFrom::Offset(self.cursor), self.count)
             }
-            Stage::Copy | Stage::Original => (PollFrom::Offset(self.cursor), 1),
+            SearchStage::Copy | SearchStage::Original => (PollFrom::Offset(self.cursor), 1),
         };
         ReadRequest { side, from, count: u32::try_from(count).unwrap_or(u32::MAX), limit }
     }
 
     /// The progress through the upstream log, and its end.
     pub fn progress(&self) -> Option<(u64, u64)> {
-        (self.stage == Stage::Scan).then_some((self.cursor, self.upstream_end))
+        (self.stage == SearchStage::Scan).then_some((self.cursor, self.upstream_end))
     }
 
     /// Offsets that upstream has skipped below the place, as far as the saved map lacks them.
@@ -180,14 +181,14 @@ impl Search {
             Err(error) => return self.again(error.to_string()),
         };
         match self.stage {
-            Stage::End => self.destination_end(polled, &records),
-            Stage::Tail => self.destination_tail(&records),
-            Stage::UpstreamEnd => self.upstream_end(polled, &records),
-            Stage::Below(side) => self.probed(side, polled, &records),
-            Stage::First(side) => self.began(side, &records),
-            Stage::Scan => self.scanned(polled, &records),
-            Stage::Copy | Stage::Original => self.one(&records),
-            Stage::Sift(side) => self.sifted(side, polled, &records),
+            SearchStage::End => self.destination_end(polled, &records),
+            SearchStage::Tail => self.destination_tail(&records),
+            SearchStage::UpstreamEnd => self.upstream_end(polled, &records),
+            SearchStage::Below(side) => self.probed(side, polled, &records),
+            SearchStage::First(side) => self.began(side, &records),
+            SearchStage::Scan => self.scanned(polled, &records),
+            SearchStage::Copy | SearchStage::Original => self.one(&records),
+            SearchStage::Sift(side) => self.sifted(side, polled, &records),
         }
     }
 
@@ -212,9 +213,9 @@ impl Search {
 
     fn side(&self) -> Side {
         match self.stage {
-            Stage::End | Stage::Tail | Stage::Copy => Side::Destination,
-            Stage::UpstreamEnd | Stage::Scan | Stage::Original => Side::Upstream,
-            Stage::Sift(side) | Stage::Below(side) | Stage::First(side) => side,
+            SearchStage::End | SearchStage::Tail | SearchStage::Copy => Side::Destination,
+            SearchStage::UpstreamEnd | SearchStage::Scan | SearchStage::Original => Side::Upstream,
+            SearchStage::Sift(side) | SearchStage::Below(side) | SearchStage::First(side) => side,
         }
     }
 
@@ -230,14 +231,14 @@ impl Search {
         }
         if records.is_empty() && self.end > 0 {
             // Retention has left no tail to read.
-            return self.enter(Stage::UpstreamEnd);
+            return self.enter(SearchStage::UpstreamEnd);
         }
         self.read_tail()
     }
 
     fn search_below(&mut self, side: Side, limit: u64) -> Step {
         self.below = LastBelow::new(limit, 0);
-        self.enter(Stage::Below(side))
+        self.enter(SearchStage::Below(side))
     }
 
     fn probed(&mut self, side: Side, polled: &Polled, records: &[Record]) -> Step {
@@ -258,13 +259,13 @@ impl Search {
                 self.read_tail()
             }
             (Side::Destination, Some(end)) => self.read_tail_before(end),
-            (Side::Destination, None) => self.enter(Stage::UpstreamEnd),
+            (Side::Destination, None) => self.enter(SearchStage::UpstreamEnd),
         }
     }
 
     fn read_tail(&mut self) -> Step {
         if self.accept.is_some() {
-            return self.enter(Stage::UpstreamEnd);
+            return self.enter(SearchStage::UpstreamEnd);
         }
         if self.end == 0 {
             return Step::Done(Verdict::Empty);
@@ -274,7 +275,7 @@ impl Search {
 
     fn read_tail_before(&mut self, end: u64) -> Step {
         self.cursor = self.tail.begin_stretch(end);
-        self.enter(Stage::Tail)
+        self.enter(SearchStage::Tail)
     }
 
     /// Collects the tail, which takes several replies if messages are large. Retention at the
@@ -288,7 +289,7 @@ impl Search {
         match self.tail.wants_below() {
             _ if self.tail.is_reading() => self.next(),
             Some(first) => self.search_below(Side::Destination, first),
-            None => self.enter(Stage::UpstreamEnd),
+            None => self.enter(SearchStage::UpstreamEnd),
         }
     }
 
@@ -323,7 +324,7 @@ impl Search {
                 if upstream_end == 0 {
                     return self.verdict();
                 }
-                self.enter(Stage::Scan)
+                self.enter(SearchStage::Scan)
             }
         }
     }
@@ -411,7 +412,7 @@ impl Search {
         while let Some(at) = self.fork.at().map(|at| self.offset_of(at)) {
             if self.counterpart(at).is_some_and(|there| there < self.upstream_end) {
                 self.cursor = at;
-                return self.enter(Stage::Copy);
+                return self.enter(SearchStage::Copy);
             }
             self.fork.saw(Some(false));
         }
@@ -426,7 +427,7 @@ impl Search {
             return self.conclude();
         };
         (self.cursor, self.jump) = (from, None);
-        self.enter(Stage::Sift(side))
+        self.enter(SearchStage::Sift(side))
     }
 
     /// Takes messages after the fork. The search ends if a side no longer has them.
@@ -485,16 +486,16 @@ impl Search {
             return self.again(format!("no message from offset {} on", self.cursor));
         };
         let seen = (message.offset == self.cursor).then(|| fingerprint(&message));
-        if self.stage == Stage::Copy && seen.is_some() {
+        if self.stage == SearchStage::Copy && seen.is_some() {
             self.copy = seen;
             self.cursor = self.counterpart(self.cursor).unwrap_or(0);
-            return self.enter(Stage::Original);
+            return self.enter(SearchStage::Original);
         }
         let side = self.side();
         let first = if side == Side::Upstream { self.first } else { self.destination_first };
         self.fork.saw(match (seen, first) {
             (Some(seen), _) => Some(Some(seen) == self.copy),
-            (None, None) => return self.enter(Stage::First(side)),
+            (None, None) => return self.enter(SearchStage::First(side)),
             // A message that is missing above the start of its log was lost in a hole.
             (None, Some(first)) => (first < self.cursor).then_some(false),
         });
@@ -543,7 +544,7 @@ impl Search {
         Step::Done(Verdict::Refused(refusal))
     }
 
-    fn enter(&mut self, stage: Stage) -> Step {
+    fn enter(&mut self, stage: SearchStage) -> Step {
         self.stage = stage;
         self.wide = false;
         self.next()
@@ -563,8 +564,13 @@ impl Search {
     }
 
     fn no_answer(&self, why: String) -> Step {
-        if let (Some(position), Stage::Copy | Stage::Original | Stage::First(_) | Stage::Sift(_)) =
-            (self.accept, self.stage)
+        if let (
+            Some(position),
+            SearchStage::Copy
+            | SearchStage::Original
+            | SearchStage::First(_)
+            | SearchStage::Sift(_),
+        ) = (self.accept, self.stage)
         {
             // The comparison only affects the gap and repeat records, so the position is still
             // accepted.
@@ -642,7 +648,7 @@ pub enum Verdict {
 }
 
 #[derive(Debug, Default)]
-struct Tail {
+struct DestinationTail {
     /// Offsets and fingerprints, ascending.
     messages: Vec<(u64, Fingerprint)>,
     /// The consecutive messages that were read of the current stretch.
@@ -650,7 +656,7 @@ struct Tail {
     stretch_end: u64,
 }
 
-impl Tail {
+impl DestinationTail {
     pub fn messages(&self) -> &[(u64, Fingerprint)] {
         &self.messages
     }

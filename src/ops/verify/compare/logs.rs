@@ -53,19 +53,19 @@ impl ReplyMemory {
     }
 }
 
-pub(crate) struct Logs<'a, L> {
+pub(crate) struct ComparedLogs<'a, L> {
     pub originals: &'a L,
     pub copies: &'a L,
     pub memory: &'a ReplyMemory,
 }
 
 /// One reply of each side.
-pub(super) struct Pages {
-    pub originals: Page,
-    pub copies: Page,
+pub(super) struct ReplyPair {
+    pub originals: CheckedReply,
+    pub copies: CheckedReply,
 }
 
-impl<L: LogReader> Logs<'_, L> {
+impl<L: LogReader> ComparedLogs<'_, L> {
     /// The size of a reply that suits the paths to both clusters.
     pub(super) fn poll_bytes(&self) -> u64 {
         self.originals.poll_bytes().min(self.copies.poll_bytes())
@@ -77,12 +77,12 @@ impl<L: LogReader> Logs<'_, L> {
         [original, copy]: [PollFrom; 2],
         count: u32,
         message_bytes: u64,
-    ) -> Result<Pages, AdminError> {
+    ) -> Result<ReplyPair, AdminError> {
         let (originals, copies) = monoio::join!(
             read_page(self.originals, original, count, message_bytes),
             read_page(self.copies, copy, count, message_bytes)
         );
-        Ok(Pages { originals: originals?, copies: copies? })
+        Ok(ReplyPair { originals: originals?, copies: copies? })
     }
 }
 
@@ -92,13 +92,13 @@ async fn read_page(
     from: PollFrom,
     mut count: u32,
     message_bytes: u64,
-) -> Result<Page, AdminError> {
+) -> Result<CheckedReply, AdminError> {
     let bytes = message_bytes.saturating_mul(count.into());
     let mut tries = 1;
     loop {
         match log.read(from, count, bytes).await {
             Err(error) if error.is_too_large() && count > 1 => count = (count / 4).max(1),
-            polled => match Page::new(from, &polled?) {
+            polled => match CheckedReply::new(from, &polled?) {
                 Err(_) if tries < TRIES => tries += 1,
                 page => return page.map_err(|why| AdminError::malformed(log.cluster(), why)),
             },
@@ -107,7 +107,7 @@ async fn read_page(
 }
 
 /// A reply whose framing is checked.
-pub(super) struct Page {
+pub(super) struct CheckedReply {
     pub records: Vec<Record>,
     /// The offset after the last message, or the end of the log if there is none.
     pub end: u64,
@@ -115,11 +115,11 @@ pub(super) struct Page {
     pub message_bytes: u64,
 }
 
-impl Page {
-    fn new(from: PollFrom, polled: &Polled) -> Result<Page, String> {
+impl CheckedReply {
+    fn new(from: PollFrom, polled: &Polled) -> Result<CheckedReply, String> {
         let records = polled.scan(Verify::FramingOnly).map_err(|why| why.to_string())?;
         let message_bytes = polled.body_len() / u64::from(polled.count.max(1));
-        let page = Page { end: end_of_last_poll(polled, &records), records, message_bytes };
+        let page = CheckedReply { end: end_of_last_poll(polled, &records), records, message_bytes };
         match (from, page.first()) {
             (PollFrom::Offset(asked), Some(got)) if got < asked => {
                 Err(format!("asked for offset {asked}, got {got}"))

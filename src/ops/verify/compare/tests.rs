@@ -19,7 +19,7 @@ use crate::statefile::LastMessage;
 /// Seven messages that each have a record of their own.
 const POLL_BYTES: u64 = 7 * 330;
 
-const ALL: Options = Options {
+const ALL: CompareOptions = CompareOptions {
     from: 0,
     share: 1.0,
     seed: 0,
@@ -103,13 +103,15 @@ impl LogReader for QueuedLog {
 /// before each round trip.
 fn compare(
     entry: &FeedState,
-    options: Options,
+    options: CompareOptions,
     mut between: impl FnMut(),
     mut answer: impl FnMut(usize, PollFrom, u32) -> Result<Polled, AdminError>,
-) -> Result<(Tally, Option<Difference>), AdminError> {
+) -> Result<(MessageTally, Option<MessageDifference>), AdminError> {
     let sides = [QueuedLog::default(), QueuedLog::default()];
-    let logs = Logs { originals: &sides[0], copies: &sides[1], memory: &ReplyMemory::new() };
-    let mut comparison = pin!(Comparison::new(&logs, entry, options).unwrap().run(&|_| ()));
+    let logs =
+        ComparedLogs { originals: &sides[0], copies: &sides[1], memory: &ReplyMemory::new() };
+    let mut comparison =
+        pin!(PartitionComparison::new(&logs, entry, options).unwrap().run(&|_| ()));
     loop {
         if let Some(result) = run_until_stalled(comparison.as_mut()) {
             return result;
@@ -170,9 +172,9 @@ impl Mirror {
     /// Calls `meanwhile` before each round trip.
     fn run(
         &mut self,
-        options: Options,
+        options: CompareOptions,
         mut meanwhile: impl FnMut(&mut Log, &mut Log),
-    ) -> (Tally, Option<Difference>) {
+    ) -> (MessageTally, Option<MessageDifference>) {
         let logs = RefCell::new([&mut self.up, &mut self.down]);
         let between = || {
             let [up, down] = &mut *logs.borrow_mut();
@@ -187,14 +189,14 @@ impl Mirror {
     }
 
     #[track_caller]
-    fn equal(&mut self, options: Options) -> Tally {
+    fn equal(&mut self, options: CompareOptions) -> MessageTally {
         let (tally, difference) = self.run(options, |_, _| ());
         assert_eq!(difference, None);
         tally
     }
 
     #[track_caller]
-    fn different(&mut self, options: Options) -> (Option<u64>, Option<u64>, Field) {
+    fn different(&mut self, options: CompareOptions) -> (Option<u64>, Option<u64>, DifferingField) {
         let it = self.run(options, |_, _| ()).1.expect("a difference");
         (it.upstream_offset, it.destination_offset, it.field)
     }
@@ -223,7 +225,12 @@ fn eventful(random: &mut fastrand::Rng) -> Mirror {
 
 #[test]
 fn every_copy_is_compared_and_any_change_is_found_where_it_is() {
-    let fields = [Field::Id, Field::OriginTime, Field::Headers, Field::Payload];
+    let fields = [
+        DifferingField::Id,
+        DifferingField::OriginTime,
+        DifferingField::Headers,
+        DifferingField::Payload,
+    ];
     for seed in 0..200 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut mirror = eventful(&mut random);
@@ -239,8 +246,11 @@ fn every_copy_is_compared_and_any_change_is_found_where_it_is() {
         changed.down.messages.get_mut(&at).unwrap()[field] += 1;
         assert_eq!(changed.different(ALL), (Some(original), Some(at), fields[field]), "{seed}");
         mirror.down.messages.remove(&at);
-        let strict = Options { destination_expires: false, ..ALL };
-        assert_eq!(mirror.different(strict), (Some(original), Some(at), Field::MissingCopy));
+        let strict = CompareOptions { destination_expires: false, ..ALL };
+        assert_eq!(
+            mirror.different(strict),
+            (Some(original), Some(at), DifferingField::MissingCopy)
+        );
     }
 }
 
@@ -251,7 +261,7 @@ fn every_offset_is_counted_once_whatever_is_left_out() {
         let mut mirror = eventful(&mut random);
         let copies = mirror.down.messages.len() as u64;
         let from = random.u64(0..40);
-        let options = Options { from, share: random.f64().max(0.01), seed, ..ALL };
+        let options = CompareOptions { from, share: random.f64().max(0.01), seed, ..ALL };
         let mut starts = [0, 0];
         let (tally, difference) = mirror.run(options, |up, down| {
             for (start, log) in starts.iter_mut().zip([up, down]) {
@@ -260,7 +270,7 @@ fn every_offset_is_counted_once_whatever_is_left_out() {
             }
         });
         assert_eq!(difference, None, "{seed}");
-        let Tally { compared, expired, sampled_out, before_since, .. } = tally;
+        let MessageTally { compared, expired, sampled_out, before_since, .. } = tally;
         assert_eq!(compared + expired + sampled_out + before_since, copies, "{seed}");
     }
 }
@@ -269,14 +279,14 @@ fn every_offset_is_counted_once_whatever_is_left_out() {
 fn a_sample_has_its_share_and_both_ends() {
     let mut mirror = Mirror::of(10_000);
     mirror.up.expire(1_000);
-    let sample = Options { share: 0.1, ..ALL };
+    let sample = CompareOptions { share: 0.1, ..ALL };
     let tally = mirror.equal(sample);
     assert!((600..1_300).contains(&tally.compared), "{tally:?}");
     assert_eq!((tally.expired, tally.compared + tally.sampled_out), (1_000, 9_000));
     for offset in [9_999, 1_000] {
         mirror.down.messages.insert(offset, [0; 4]);
-        let tiny = Options { share: 1e-30, ..ALL };
-        assert_eq!(mirror.different(tiny), (Some(offset), Some(offset), Field::Id));
+        let tiny = CompareOptions { share: 1e-30, ..ALL };
+        assert_eq!(mirror.different(tiny), (Some(offset), Some(offset), DifferingField::Id));
     }
 }
 
@@ -284,24 +294,24 @@ fn a_sample_has_its_share_and_both_ends() {
 fn a_short_log_is_a_difference_on_either_side() {
     let mut mirror = Mirror::of(30);
     mirror.up.cut(20);
-    assert_eq!(mirror.different(ALL), (Some(20), Some(20), Field::MissingOriginal));
+    assert_eq!(mirror.different(ALL), (Some(20), Some(20), DifferingField::MissingOriginal));
     mirror.down.cut(0);
-    assert_eq!(mirror.different(ALL), (Some(0), Some(0), Field::MissingCopy));
+    assert_eq!(mirror.different(ALL), (Some(0), Some(0), DifferingField::MissingCopy));
     let mut mirror = Mirror::of(30);
     mirror.up.expire(30);
     mirror.down.cut(20);
-    assert_eq!(mirror.different(ALL), (Some(29), Some(29), Field::MissingCopy));
+    assert_eq!(mirror.different(ALL), (Some(29), Some(29), DifferingField::MissingCopy));
 }
 
 #[test]
 fn a_sole_message_may_have_expired() {
     let mut mirror = Mirror::of(1);
     mirror.up.expire(1);
-    assert_eq!(mirror.equal(ALL), Tally { expired: 1, ..Tally::default() });
+    assert_eq!(mirror.equal(ALL), MessageTally { expired: 1, ..MessageTally::default() });
     mirror.down.expire(1);
     assert_eq!(mirror.equal(ALL).expired, 1);
-    let strict = Options { destination_expires: false, ..ALL };
-    assert_eq!(mirror.different(strict).2, Field::MissingCopy);
+    let strict = CompareOptions { destination_expires: false, ..ALL };
+    assert_eq!(mirror.different(strict).2, DifferingField::MissingCopy);
 }
 
 #[test]
@@ -309,15 +319,15 @@ fn what_both_sides_removed_before_their_retention_was_raised_has_expired() {
     let mut mirror = Mirror::of(30);
     mirror.up.expire(10);
     mirror.down.expire(10);
-    let archive = Options { destination_expires: false, ..ALL };
-    assert_eq!(mirror.different(archive), (Some(0), Some(0), Field::MissingCopy));
-    let longer = Options { destination_has_expiry: true, ..archive };
-    for raised in [longer, Options { upstream_expires: false, ..archive }] {
+    let archive = CompareOptions { destination_expires: false, ..ALL };
+    assert_eq!(mirror.different(archive), (Some(0), Some(0), DifferingField::MissingCopy));
+    let longer = CompareOptions { destination_has_expiry: true, ..archive };
+    for raised in [longer, CompareOptions { upstream_expires: false, ..archive }] {
         let mut mirror = mirror.clone();
         let tally = mirror.equal(raised);
         assert_eq!((tally.expired, tally.compared), (10, 20));
         mirror.down.expire(15);
-        assert_eq!(mirror.different(raised), (Some(10), Some(10), Field::MissingCopy));
+        assert_eq!(mirror.different(raised), (Some(10), Some(10), DifferingField::MissingCopy));
     }
 }
 
@@ -330,7 +340,7 @@ fn the_saved_fingerprint_stands_in_for_an_expired_last_message() {
     mirror.up.expire(30);
     assert_eq!(mirror.equal(ALL).expired, 30);
     mirror.down.messages.insert(29, [0; 4]);
-    assert_eq!(mirror.different(ALL), (None, Some(29), Field::Foreign));
+    assert_eq!(mirror.different(ALL), (None, Some(29), DifferingField::Foreign));
 }
 
 #[test]
@@ -342,7 +352,7 @@ fn copies_above_the_saved_position_are_told_from_foreign_messages() {
         mirror.entry.position = 10;
         assert_eq!(mirror.equal(ALL).not_yet_copied, 5);
         mirror.down.append([0; 4]);
-        let found = (Some(15), Some(15 + hole), Field::Foreign);
+        let found = (Some(15), Some(15 + hole), DifferingField::Foreign);
         assert_eq!(mirror.different(ALL), found, "upstream ends there");
         mirror.write(3);
         assert_eq!(mirror.different(ALL), found, "upstream has another message");
@@ -359,9 +369,9 @@ fn offsets_that_the_map_skips_must_be_unused_or_a_gap() {
     mirror.copy(10);
     assert_eq!(mirror.equal(ALL).compared, 30);
     mirror.down.messages.insert(22, [0; 4]);
-    assert_eq!(mirror.different(ALL), (None, Some(22), Field::Foreign));
+    assert_eq!(mirror.different(ALL), (None, Some(22), DifferingField::Foreign));
     mirror.entry.gaps.clear();
-    assert_eq!(mirror.different(ALL), (Some(10), None, Field::MissingCopy));
+    assert_eq!(mirror.different(ALL), (Some(10), None, DifferingField::MissingCopy));
 }
 
 #[test]
@@ -379,7 +389,7 @@ fn a_skipped_message_is_not_read_and_its_record_excuses_no_other() {
     compare(&mirror.entry, ALL, || (), answer).unwrap();
     assert_eq!(mirror.equal(ALL).compared, 20);
     mirror.entry.gaps[1].last = 11;
-    assert_eq!(mirror.different(ALL), (Some(12), None, Field::MissingCopy));
+    assert_eq!(mirror.different(ALL), (Some(12), None, DifferingField::MissingCopy));
 }
 
 #[test]
@@ -397,7 +407,8 @@ fn messages_before_the_start_of_the_copy_are_counted() {
 fn a_reply_from_below_the_cursor_is_refused_and_a_large_one_narrows_the_poll() {
     let mirror = Mirror::of(30);
     let first = |_, _, _| Ok(mirror.up.poll(PollFrom::First, 1, 1));
-    let error = compare(&mirror.entry, Options { from: 10, ..ALL }, || (), first).unwrap_err();
+    let error =
+        compare(&mirror.entry, CompareOptions { from: 10, ..ALL }, || (), first).unwrap_err();
     assert_eq!(error.cause.to_string(), "asked for offset 10, got 0");
     let too_large = CallError::Failed(Failure::TooLarge { size: u32::MAX });
     let narrow = |_, from, count| match count {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::batch::{Gap, TopicName};
-use crate::ops::rebuild::search::agreement::{Evidence, agreed};
+use crate::ops::rebuild::search::agreement::{PartitionEvidence, agreed};
 use crate::ops::rebuild::search::entry::Identity;
 use crate::ops::rebuild::search::reverse::reversed;
 use crate::statefile::FeedState;
@@ -68,7 +68,7 @@ fn missing_copies_are_not_accepted_when_the_tail_spans_skipped_offsets() {
     for (offset, accepted) in [(13, Some((1004, 14))), (15, None)] {
         let nearest = Some(Stretch { index: 5, offset, len: 6 });
         let refusal = Refusal::Nowhere { end: 1004, tail: 16, first: 0, upstream_end: 30, nearest };
-        let seen = Evidence::default();
+        let seen = PartitionEvidence::default();
         let agreed = agreed(&Verdict::Refused(refusal), &identity(&saved), Some(&saved), &seen);
         assert_eq!(agreed.map(|it| (it.end, it.position)), accepted);
     }
@@ -79,8 +79,12 @@ fn without_a_common_message_only_retention_keeps_a_reversed_position() {
     let turned = reversed(&saved(&OffsetMap::starting(0, 0), 20), 9);
     let position = |tail, is_trimmed, has_changed| {
         let refusal = Refusal::Nowhere { end: 25, tail, first: 3, upstream_end: 30, nearest: None };
-        let known = Evidence { is_reversed: true, earliest: Some(3), ..Evidence::default() };
-        let seen = Evidence { is_trimmed, has_changed, ..known };
+        let known = PartitionEvidence {
+            is_reversed: true,
+            earliest: Some(3),
+            ..PartitionEvidence::default()
+        };
+        let seen = PartitionEvidence { is_trimmed, has_changed, ..known };
         let agreed = agreed(&Verdict::Refused(refusal), &identity(&turned), Some(&turned), &seen);
         agreed.map(|it| it.position)
     };
