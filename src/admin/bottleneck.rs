@@ -1,4 +1,5 @@
-//! The bottleneck of a mirror, in `/status` and `/metrics`.
+//! Shows what limits a mirror that has a backlog, such as the CPU or a full link, in
+//! `/status` and `/metrics`. [`crate::status::bottleneck`] defines the causes.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Derives an [`Overview`] from the status of the shards: the pure half of the status cache.
+//! Builds an [`Overview`] from the status reports of the shards. The code is pure, and the status
+//! cache supplies the lock and the clock.
 //!
 //! It reduces the feeds and findings of a source to one condition, and keeps the memory that
 //! totals, rates and histories need. A source that is not configured is listed after the others.

@@ -1,4 +1,6 @@
-//! A member's part of each shared source, and the metrics of its group.
+//! Works out which part of each shared source this daemon runs as a member of a group, and writes
+//! the metrics of the group. A *unit* is what a member can own: one mirrored partition, or one
+//! routed source.
 //!
 //! A partition brings its saved counters along when it moves here. So `/status` sums the counters
 //! of the units that are here now, and the sums of all members add up to those of the source.

@@ -1,4 +1,5 @@
-//! Figures derived from successive snapshots: rates, monotonic totals and status histories.
+//! Keeps the figures that need more than one status report: rates, totals that never fall, and the
+//! history of status changes.
 //!
 //! Each figure keeps only the samples it needs, up to a named bound. The code is pure: the caller
 //! passes the time.

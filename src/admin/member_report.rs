@@ -1,4 +1,5 @@
-//! This member's report for its group, and the group's view of a source in `/status`.
+//! Builds the report that this daemon publishes for the other members of its group, and joins the
+//! reports of all members so that `/status` can show a source as the whole group runs it.
 
 use serde_json::Value;
 

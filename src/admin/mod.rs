@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   control thread ── update ──▶ StatusCache ──▶ Overview ──▶ /livez /readyz /status /metrics
-//!                                    (one Arc swap)
+//!                                       (one Arc swap)
 //! ```
 //!
 //! Owns the listening socket, the derived figures (rates, totals, histories) and the renderings.

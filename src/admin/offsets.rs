@@ -1,4 +1,5 @@
-//! The sync of consumer offsets and the readiness report, in `/status` and `/metrics`.
+//! Shows in `/status` and `/metrics` how far a mirror has synced the offsets of consumer groups,
+//! and whether its clients could move to the destination.
 
 use std::fmt;
 

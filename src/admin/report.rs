@@ -1,4 +1,4 @@
-//! The renderings of an [`Overview`] as plain serialisable values: `/status`, `/readyz`, `/livez`.
+//! Turns an [`Overview`] into the JSON bodies of `/status`, `/readyz` and `/livez`.
 //!
 //! The reports are pure functions of a view and a time, so the command line can print the same
 //! report that the admin interface serves. Field names are a published interface:

@@ -1,5 +1,5 @@
-//! The replies of each webhook source by HTTP status. A listener thread counts them, and the admin
-//! thread reads them.
+//! Counts the replies of each webhook source by HTTP status. The counters are shared, because a
+//! listener thread writes them and the admin thread reads them for `/metrics`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

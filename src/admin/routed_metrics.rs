@@ -1,4 +1,4 @@
-//! The routed sources in `/metrics`.
+//! Writes the metrics of routed sources, such as captures and webhooks, for `/metrics`.
 //!
 //! The `iggy_connector_*` metrics have the label `connector_key`, as in Iggy's connector
 //! runtime; the others have the label `source`. A destination is never a label.

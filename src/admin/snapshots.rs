@@ -1,4 +1,6 @@
-//! The table snapshots of a capture in `/status` and `/metrics`. A table is never a label.
+//! Shows the progress of table snapshots, in which a Postgres capture sends the existing rows of a
+//! table, in `/status` and `/metrics`. A table is never a label, so the number of series does not
+//! grow with the number of tables.
 
 use std::fmt;
 

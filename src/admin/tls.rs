@@ -1,4 +1,5 @@
-//! The certificate of the admin interface or of a gateway, which follows its files.
+//! Holds the TLS certificate of the admin interface or of a gateway, and reads it again when its
+//! files change.
 //!
 //! A reload cannot renew it, because the command that asks for the reload already expects the new
 //! certificate.

@@ -1,4 +1,5 @@
-//! The bytes on the wire for each cluster, in `/status` and `/metrics`.
+//! Shows how many bytes the daemon has sent to each Iggy cluster and received from it, in `/status`
+//! and `/metrics`.
 
 use std::collections::BTreeMap;
 use std::fmt;

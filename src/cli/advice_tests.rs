@@ -1,6 +1,7 @@
-//! Holds the advice of every reason against each kind of source that can report it.
+//! Checks that the advice of every reason code can be followed for each kind of source that can
+//! report that reason.
 //!
-//! The code of a kind says which reasons those are, so a new reason or kind is tested unasked.
+//! The test finds those reasons in the source code of each kind, so it covers new ones by itself.
 #![allow(clippy::disallowed_methods, reason = "reads the source files")]
 
 use std::cell::RefCell;

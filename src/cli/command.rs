@@ -1,4 +1,4 @@
-//! The tree of subcommands, and its dispatch.
+//! Defines the subcommands of `tidegate`, and calls the one that the command line names.
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 

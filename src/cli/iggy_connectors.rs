@@ -1,4 +1,6 @@
-//! `--iggy-connectors`, which every command takes in place of `--config`, and `config convert`.
+//! Finds the configuration that a command reads: the file of `--config`, the files of Iggy's
+//! connectors runtime with `--iggy-connectors`, or else a default file. It also implements
+//! `tidegate config convert`, which prints the runtime's files in our format.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! `tidegate run`: the daemon.
+//! `tidegate run`: starts the daemon. It loads the configuration, locks the state directory, opens
+//! the admin interface, and then runs the control thread until the daemon is stopped.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,6 @@
-//! Logs each change in the status of a feed or source, with what was seen and what to do. The log
-//! itself limits repeated lines, and [`Outages`] joins those of one outage.
+//! Logs each change in the status of a feed or source, with what was seen and what to do.
+//! [`Outages`] joins the changes that belong to one outage, so that a lost cluster does not write a
+//! line for each partition.
 #![allow(clippy::disallowed_methods, reason = "the length of an outage is read from the clock")]
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -1,5 +1,5 @@
-//! What the daemon last saw of a mirror's upstream, so that a cutover can report the loss even
-//! after a restart.
+//! Saves the end offsets that the daemon last saw on a mirror's upstream. If that cluster is lost,
+//! a cutover can then report how many messages were not copied, even after a restart of the daemon.
 //!
 //! ```text
 //! <state_dir>/<source>.seen    a `LastSeen` as JSON

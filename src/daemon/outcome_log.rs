@@ -1,5 +1,5 @@
-//! Logs the messages that were refused, dropped or lost: the first of a reason at once, and further
-//! ones in one line a minute.
+//! Logs the messages that a source has refused, dropped or lost. The first message with a given
+//! reason is logged at once, and further ones are counted in one line a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The last look at upstream follows the pause, so a message that arrives after the wait is either
-//! copied or reported. Every step can be repeated, and with the marker only the last one is.
+//! copied or reported. The command can be repeated after any failure. Once the marker file exists,
+//! the cutover is final, and a repetition only removes the marks from the copies.
 #![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
 
 mod destination;

@@ -1,5 +1,6 @@
-//! The readiness report of one mirror, for commands. It syncs what the rules allow, and reports the
-//! rest.
+//! Reports whether the clients of a mirror's upstream could move to its destination, for `plan` and
+//! `cutover`. Consumer offsets and grants are synced as far as the given rules allow, and whatever
+//! still differs is reported.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

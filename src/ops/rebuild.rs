@@ -2,10 +2,11 @@
 //! accepts the offsets that the operator gives for named partitions.
 //!
 //! [`tail`] parses those offsets, [`lookup`] queries the clusters, [`outcome`] decides the result,
-//! and [`crate::ops::state::forget`] writes it.
-//! The lock is held throughout. Each partition is decided separately, and one without a clear
-//! position keeps its saved entry. The destination's end offsets are read again before the write,
-//! to detect a writer that is still active.
+//! and [`crate::ops::state::forget`] writes it. [`search`] finds the position of one partition.
+//!
+//! The command holds the source's lock throughout. Each partition is decided separately, and one
+//! without a clear position keeps its saved entry. The destination's end offsets are read again
+//! before the write, to detect a writer that is still active.
 //!
 //! A rebuild of the whole source always renames an unreadable file: none of its content can be
 //! kept, and while it exists the operator cannot set the position of a refused partition. Such

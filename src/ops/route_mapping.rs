@@ -1,4 +1,5 @@
-//! The findings of commands about the `mapping_url` of route transforms.
+//! Downloads the `mapping_url` of route transforms for a command, as the daemon does at its start,
+//! and reports a failed download as a finding.
 
 use super::finding::{Class, Finding};
 use crate::config::{Config, RoutedPlan};

@@ -1,4 +1,5 @@
-//! The topics of a mirror with patterns, for commands. The daemon's own discovery decides them.
+//! Lists the topics that a mirror with patterns selects, for the commands. It uses the daemon's own
+//! discovery, so a command sees the same topics as a start would.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! What limits a mirror that has a backlog, and the setting that changes it.
+//! Names what limits a mirror that has a backlog, and the setting with which an operator can change
+//! that limit.
 
 use std::time::Duration;
 

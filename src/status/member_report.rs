@@ -1,4 +1,5 @@
-//! What a member tells the others about its sources, and one source as the whole group runs it.
+//! The report in which a member of a group tells the other members about its sources, and the
+//! merging of these reports into one status for each source.
 //!
 //! A report holds excerpts of the member's `/status`, so that members of different releases need to
 //! agree only on that published format. Nothing here relies on a field being present.

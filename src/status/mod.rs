@@ -1,4 +1,8 @@
-//! How a feed or a source is doing: a [`Status`], and the [`Condition`] that explains it.
+//! The status of feeds and sources, as operators see it in `/status`, in metrics and in the log.
+//!
+//! A [`Status`] says how a feed is doing. A [`Condition`] adds the [`reason`] code, the time since
+//! which it holds, and the [`advice`] on what to do. The other modules hold the figures that are
+//! published beside it. Everything here is a plain value, without I/O.
 
 pub(crate) mod advice;
 pub(crate) mod bottleneck;

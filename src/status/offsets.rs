@@ -1,4 +1,5 @@
-//! What status shows of a mirror's sync of consumer offsets.
+//! The figures of a mirror's offset sync, which translates the offsets of upstream's consumer
+//! groups and stores them at the destination.
 
 /// The groups of one round, by outcome. A group counts once for each topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! The snapshots of a capture's tables: what an operator requests, and what status shows.
+//! A table snapshot sends the existing rows of a captured table. This module has an operator's
+//! request for one, and the progress that status shows.
 
 use std::time::Duration;
 

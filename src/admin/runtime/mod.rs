@@ -1,4 +1,5 @@
-//! With `iggy_api`, the routes and metrics of Iggy's connectors runtime, in its formats.
+//! Serves the routes and metrics of Iggy's connectors runtime in its formats, if `iggy_api` is set.
+//! Scripts and dashboards that were written for that runtime then work with this daemon.
 //!
 //! No route returns or changes a configuration, because a configuration holds secrets.
 

@@ -1,4 +1,5 @@
-//! The sources as connectors of Iggy's runtime: its statuses, its counts and its JSON.
+//! Describes our sources as Iggy's connectors runtime describes its connectors: with its status
+//! names, its JSON fields, and the names, types and labels of its metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! `tidegate pause`, `resume`, `restart`, `snapshot` and `abandon-batch`.
+//! The subcommands that act on one source of a running daemon: `tidegate pause`, `resume`,
+//! `restart`, `snapshot` and `abandon-batch`.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};

@@ -1,6 +1,7 @@
-//! The members of a group and what each owns, as `status` shows them.
+//! Reads and formats the members of a group of daemons and what each one owns, for `tidegate
+//! status`.
 //!
-//! The members write these texts to etcd themselves. Each is cut, and so is every list.
+//! The members write these texts to etcd themselves, so every text and list is cut to a limit.
 
 use indicatif::HumanCount;
 use serde::Deserialize;

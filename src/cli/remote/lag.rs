@@ -1,4 +1,5 @@
-//! The lag of each kind of source, with its unit and its age.
+//! Reads a source's lag from `/status`, together with its age and its unit. The unit depends on the
+//! kind of source: a mirror counts messages, and a capture counts bytes of WAL.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The replies of the admin interface, as far as the commands show them.
+//! The types into which the commands parse the JSON replies of the admin interface. They have only
+//! the fields that a command shows.
 //!
 //! Unknown fields, kinds and states of a newer daemon are accepted. Every string is a [`Text`], so
 //! no name from a database or a broker can command the terminal.

@@ -1,4 +1,5 @@
-//! `tidegate reload`.
+//! `tidegate reload`: asks a running daemon to apply its changed configuration file, and prints
+//! what the daemon has changed or why it has refused.
 
 use clap::Args;
 

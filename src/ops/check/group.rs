@@ -1,4 +1,5 @@
-//! The part of `tidegate check` about `[coordination]`: its files, etcd, and the running members.
+//! The checks of `[coordination]`: whether its files can be read, whether etcd answers, and whether
+//! this configuration agrees with the members that are running.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! [`inventory`] sends each cluster the read-only requests that a daemon sends at its start, and
 //! [`database`] does the same for each captured database. [`validate`] and [`routed`] compare the
 //! replies with the plan and the saved positions, without I/O. [`alias`] detects one server that is
-//! configured as two clusters. [`access`] reads the user's grants, and [`rights`] compares them
+//! configured as two clusters. [`rights`] compares the user's grants
 //! with what each source needs. [`selection`] expands the patterns of mirrors beforehand.
 
 mod alias;

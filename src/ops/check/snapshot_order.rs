@@ -1,4 +1,5 @@
-//! What `tidegate check` says about the routing of a capture with `snapshot = "initial"`.
+//! Warns if a capture with `snapshot = "initial"` spreads its rows over several partitions without
+//! a key. A consumer could then read a snapshot row after a newer change of the same row.
 
 use crate::config::{PartitionBy, RoutedPlan};
 use crate::ops::finding::{Class, Finding};

@@ -1,4 +1,6 @@
-//! The steps of a cutover that need only the destination.
+//! The steps of a cutover that need only the destination, and so also work when upstream is lost:
+//! comparing the last copied messages with the saved state, and removing the marks that identify a
+//! topic as a mirror's copy.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,6 @@
-//! The end of every upstream partition that a source selects, beside its saved position.
+//! Reads the end offset of every upstream partition that a mirror selects, and compares it with the
+//! saved position. Two such readings tell a cutover whether upstream still grows, and whether the
+//! copy has caught up.
 
 use std::collections::BTreeMap;
 

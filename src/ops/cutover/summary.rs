@@ -1,4 +1,5 @@
-//! What a cutover has found and done, as text and as JSON.
+//! Collects what a cutover has found and done, and renders it as text or JSON: the obstacles, the
+//! missing messages, the stopped partitions, and the last sync of consumer offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

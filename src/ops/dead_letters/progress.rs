@@ -1,6 +1,7 @@
-//! Which letters have been replayed: `<state_dir>/<source>.replayed`, a JSON file.
+//! Records which dead letters have been replayed, in the JSON file `<state_dir>/<source>.replayed`.
 //!
-//! It lists the replayed offsets, and not one position, so a letter that stays is tried again.
+//! The file lists the replayed offsets instead of one position. A letter that the configuration
+//! still refuses is therefore tried again by the next replay.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};

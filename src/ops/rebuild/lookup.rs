@@ -1,5 +1,5 @@
-//! Performs the requests of the rebuild searches on both clusters, for many partitions side by
-//! side. It decides nothing.
+//! Reads both clusters for a rebuild. It performs the polls that each [`Search`] requests, for many
+//! partitions side by side, and leaves every decision to that search.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

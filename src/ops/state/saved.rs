@@ -1,4 +1,5 @@
-//! The saved state as commands read it: `state_dir`, with the shared sources from etcd.
+//! Reads the saved state of all sources without a lock: from `state_dir`, and from etcd for the
+//! sources that a group of daemons shares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! The place of a source's state, for the commands that change it in either place.
+//! Changes the state of a source in the same way whether it is in `state_dir` or in etcd. This
+//! covers what a cutover and a failback record: the marker, the direction of the mirror, and the
+//! topics that were cut over singly.
 
 use std::path::Path;
 

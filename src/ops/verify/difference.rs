@@ -1,4 +1,5 @@
-//! A difference between an upstream message and its copy. No text here holds a message's content.
+//! Describes how the copy of a message differs from its upstream original. The description never
+//! contains the message's content, which may be confidential.
 
 use serde::Serialize;
 

@@ -1,4 +1,5 @@
-//! Runs the comparisons of one source side by side, and identifies its topics.
+//! Runs the comparisons for all partitions of one mirror side by side. It first checks that each
+//! topic is still the one to which the saved position belongs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

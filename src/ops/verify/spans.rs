@@ -1,4 +1,5 @@
-//! The upstream offsets that a comparison reads: those with a copy, or a sample of them.
+//! Chooses the upstream offsets that `verify` compares: all that have a copy according to the saved
+//! offset map, or a sample of them.
 
 use crate::batch::target;
 use crate::statefile::FeedState;

@@ -1,5 +1,5 @@
-//! Asks the database of a capture or a polling source what a start would ask, with the same code:
-//! nothing is created, nothing is changed, every finding is kept.
+//! Checks the Postgres server of a capture or of a polling source. It runs the same set-up code as
+//! a start, in a mode that creates and changes nothing and collects every finding.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
-//! Queries clusters and databases. The inventory is read-only: it creates and grows no topic.
+//! Asks the clusters and databases of a configuration for everything that the checks need: topics,
+//! offsets, the user's rights, and the state of each replication slot.
+//!
+//! The replies are collected in an [`Inventory`], so that the checks themselves need no I/O. Every
+//! request is read-only, and no topic is created or grown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

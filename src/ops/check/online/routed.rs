@@ -1,4 +1,5 @@
-//! Turns the answers of a routed source's database and destination cluster into findings. No I/O.
+//! Checks a routed source against the replies of its database or upstream cluster, and of its
+//! destination cluster. This module does no I/O.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Compares the clusters' replies with the plan and the saved positions, without I/O.
+//! Predicts whether each mirrored topic could start. It compares what both clusters have replied
+//! with the configuration and the saved positions, and does no I/O.
 
 use std::time::Duration;
 

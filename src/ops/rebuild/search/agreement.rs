@@ -1,5 +1,6 @@
-//! `--accept-tail auto`: the offset up to which both sides agree, where the search found no single
-//! place. A refusal stands wherever accepting could skip messages.
+//! Implements `--accept-tail auto`. If the search has found no single position, this picks the
+//! offset up to which both logs agree. It keeps the refusal wherever accepting that offset could
+//! skip messages.
 //!
 //! A saved position counts only while upstream still has the saved message before it, or retention
 //! has removed that message.

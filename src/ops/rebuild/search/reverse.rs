@@ -1,4 +1,5 @@
-//! Turns a saved entry around after `from` and `to` were swapped.
+//! Converts a saved position for the opposite direction, after `from` and `to` of a mirror were
+//! swapped.
 //!
 //! The result says where the old copy should be on both sides. It is only a claim: the search
 //! compares the logs against it, as it does with an entry of the same direction.
