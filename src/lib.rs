@@ -7,23 +7,47 @@
 //!            └──────────────────────────────────────────────────────────────┘
 //! ```
 //!
+//! # Using the library
+//!
+//! Most users run the `tidegate` program, and a plug-in uses the crate `tidegate-source`. Other
+//! programs are meant to use these modules:
+//!
+//! | module | use |
+//! |---|---|
+//! | [`config`] | read and validate a configuration file, with the daemon's own error messages |
+//! | [`cli`] | run any subcommand in the calling process, with [`cli::main_with`] |
+//! | [`statefile`] | read the positions that a daemon has saved |
+//! | [`iggy_wire`], [`pg_wire`] | encode and decode the protocols of Iggy and Postgres |
+//! | [`loopback`] | start an in-process Iggy broker with named faults, for tests |
+//! | [`batch`], [`time`], [`mod@secret`] | the values that those modules take and return |
+//!
+//! This example validates a configuration, and lists the topics that it mirrors:
+//!
+//! ```
+#![cfg_attr(doc, doc = include_str!("../tests/library/example/list_mirrors.rs"))]
+//! ```
+//!
+//! The other public modules are parts of the daemon, which its tests and benchmarks drive. What a
+//! release has exported keeps working, but a new program should not need them. An item that was
+//! moved or renamed also keeps its old path, which this documentation does not show.
+//!
+//! # Inside the daemon
+//!
 //! Codecs turn bytes into values, decisions turn events into commands, the driver turns commands
 //! into I/O; `ARCHITECTURE.md` has the rules.
 //!
-//! * [`iggy_wire`] and [`pg_wire`]: the two protocols
 //! * [`ingest`]: the source contract and the sources
 //! * [`fanout`]: routing, admission, and one outstanding send per destination partition
 //! * [`pacing`]: how many bytes may be in flight to and from each cluster
 //! * [`commit`]: the ack barrier, group commit and the retry policy
-//! * [`statefile`]: positions on disk
 //! * [`shard`]: the scheduler, the mirror, the routed feed, and the driver that runs them
 //! * [`control`] and [`admin`]: the control thread and the HTTP interface
 //! * [`admin_client`]: the requests of the control thread and the commands to a cluster
 //! * [`coordination`]: which daemon of a group runs what
 //! * [`workers`]: the threads that do I/O for webhooks and files
-//! * [`config`]: TOML to a validated plan; [`cli`], [`mod@bench`] and [`demo`]: the subcommands
-//! * [`loopback`]: an in-process Iggy broker with named faults
-//! * [`batch`], [`time`], [`status`] and [`mod@secret`]: shared values
+//! * [`status`] and [`daemon`]: how each source is doing, and the log lines about it
+//! * [`ops`]: the logic of commands such as `check`, `verify` and `cutover`
+//! * [`mod@bench`] and [`demo`]: the subcommands of those names
 //! * [`compat`]: released paths; [`sabotage`]: planted bugs for the simulator
 
 #![allow(rustdoc::private_intra_doc_links, reason = "the docs are built with private items")]

@@ -4,6 +4,7 @@
 mod config;
 mod conn;
 mod control;
+mod example;
 mod fuzz;
 mod golden;
 mod heap;

@@ -13,8 +13,8 @@ use crate::config::{
 use crate::control::provision::options::options_for;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{ServerError, TopicInfo};
-use crate::shard::event::ConnFailure;
 use crate::ops::finding::{Class, Finding};
+use crate::shard::event::ConnFailure;
 use crate::shard::mirror::stop::divergence_reason;
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, StopCause};
