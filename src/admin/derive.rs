@@ -483,8 +483,7 @@ mod tests {
                 status.lag_times.add("orders".into(), times[usize::from(n)]);
                 status
             });
-            Aggregator::new(daemon).derive(at(1), statuses.into(), vec![]).sources[0]
-                .lag_as_of
+            Aggregator::new(daemon).derive(at(1), statuses.into(), vec![]).sources[0].lag_as_of
         };
         assert_eq!(as_of(1, [Some(7), Some(5)]), Some(5));
         assert_eq!(as_of(1, [None, Some(5)]), None);

@@ -42,6 +42,8 @@ pub(crate) mod status_cache;
 pub(crate) mod tls;
 mod traffic;
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::admin::*;
 pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};

@@ -10,6 +10,8 @@ use clap::Args;
 
 use super::Exit;
 use super::report;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli_loopback::*;
 use crate::config::{Secrets, SystemSecrets};
 use crate::loopback::{Control, Server, ServerOptions, ServerVersion};

@@ -38,6 +38,8 @@ use std::process::ExitCode;
 pub use remote::parse_admin_address;
 
 use self::command::command_line;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli::*;
 pub use crate::ops::exit::Exit;
 

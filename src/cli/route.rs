@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use super::Exit;
 use super::report;
 use crate::batch::TopicName;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli_route::*;
 use crate::config::{Config, RoutedPlan, Sample, TableName};
 use crate::fanout::explain::{Explained, Explanation, explain_sample};

@@ -15,6 +15,8 @@ use super::{panics, report};
 use crate::admin::{self, AdminServer, DaemonFacts, Reloads, StatusCache};
 use crate::batch::SourceKey;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli_run::*;
 use crate::config::Config;
 use crate::control::reload::{ReloadOptions, follow_commands};

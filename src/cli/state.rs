@@ -30,6 +30,8 @@ use crate::statefile::inspect::{
 use crate::statefile::routed::{Checkpoint, DeliveryCounters};
 use crate::statefile::{OpaqueState, SourceState, StateFiles};
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli_state::*;
 
 #[derive(Debug, Subcommand)]

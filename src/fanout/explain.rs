@@ -16,6 +16,8 @@ use super::route::{BoundRoute, Columns, Routed, Router};
 use super::transform::{Outcome, Prepared, Scratch, UNREADABLE, field_text};
 use super::writer::Message as _;
 use crate::batch::TopicName;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::fanout_explain::*;
 use crate::config::{
     DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,

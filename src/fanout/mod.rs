@@ -39,4 +39,6 @@ pub(crate) mod writer;
 
 pub use failure::Failure;
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::fanout::*;

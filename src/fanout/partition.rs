@@ -13,6 +13,8 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash32;
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 

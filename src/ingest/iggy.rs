@@ -16,6 +16,8 @@ use std::time::Duration;
 use super::history::{end_of_log_read, fingerprint};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};

@@ -60,4 +60,6 @@ pub use self::producer::Producer;
 pub use self::server::{Server, ServerOptions};
 pub use self::v0_10::Behaviour;
 pub use self::version::ServerVersion;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::loopback::*;

@@ -13,6 +13,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::cli_statedir::*;
 pub use crate::shard::driver::files::holder;
 use crate::shard::driver::files::{self, DirLock, LockError};

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_event::*;
 use crate::config::{CapturePlan, MirrorPlan};
 use crate::iggy_wire::Request;

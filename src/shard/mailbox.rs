@@ -22,6 +22,8 @@ use super::pipeline::leaving::Removed;
 use super::routed::RoutedSpec;
 use super::snapshot::ShardStatus;
 use crate::batch::{FeedId, SourceKey};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_mailbox::*;
 use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerRequest;

@@ -22,4 +22,6 @@ pub(crate) mod routed;
 pub mod snapshot;
 pub(crate) mod wait;
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard::*;

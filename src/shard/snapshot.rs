@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{FeedId, Gap, OffsetMap, Repeat, SourceKey, TopicName};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_snapshot::*;
 pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};

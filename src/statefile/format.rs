@@ -26,6 +26,8 @@ use super::inspect::{is_source_key, parse_file_name};
 use super::routed::OpaqueCheckpoint;
 use super::snapshots::{self, SlotSnapshots};
 use super::{FeedState, MAX_DESTINATIONS, MAX_GAPS, OpaqueState, SourceState, StateFile, capture};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::statefile_format::*;
 
 /// The length of every file is a multiple of this, because `O_DIRECT` writes whole blocks.

@@ -46,5 +46,7 @@ pub use position::{Position, Timelines, Unfinished};
 pub use setup::{Setup, SetupDone, SetupOptions};
 pub use stream::{Stream, StreamCounters, StreamOptions};
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::ingest_postgres_cdc::*;
 pub use crate::ingest::postgres::{envelope, relation, row};

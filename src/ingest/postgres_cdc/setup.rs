@@ -37,6 +37,8 @@ use super::columns::history::ColumnHistory;
 use super::lineage;
 use super::position::{Timelines, config_hash};
 use super::schemas::{Selection, Survey};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
 use crate::config::{Decoder, Tables};
 use crate::ingest::postgres::relation::Domain;

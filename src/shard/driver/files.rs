@@ -27,6 +27,8 @@ use rkyv::util::AlignedVec;
 use self::faults::InjectedFault;
 pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_driver_files::*;
 use crate::statefile::format::BLOCK;
 use crate::statefile::inspect::{FoundFile, StateError, parse_file_name};

@@ -52,4 +52,6 @@ pub(crate) mod traffic;
 mod transport;
 pub mod wake;
 
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_driver::*;

@@ -35,6 +35,8 @@ use super::runtime::{IoDriver, Runtimes};
 use super::spills::Spills;
 use super::wake::{Listener, yield_once};
 use crate::batch::{FeedId, SourceKey};
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::shard::client::SessionCache;

@@ -19,6 +19,8 @@ use std::collections::VecDeque;
 use super::buffer_wait::BufferWaitQueue;
 use super::fair_queue::{FairQueue, MemoryClaim};
 use super::reserve::Reserve;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_pipeline_budget::*;
 use crate::config::budget::{self, FEED_SHARE, SHARD_RESERVE};
 

@@ -16,6 +16,8 @@ use super::paths::{PacedPaths, PathId};
 use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::policy::Backoff;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};

@@ -41,6 +41,8 @@ use super::snapshot::{FeedSnapshot, RoutedSnapshot};
 use super::wait::ConnEvent;
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::lane::Saved;
+#[doc(hidden, no_inline)]
+#[deprecated]
 pub use crate::compat::paths::shard_pipeline::*;
 use crate::config::{MirrorPlan, Partitions};
 use crate::fanout::producer::Token;
