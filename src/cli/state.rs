@@ -453,7 +453,7 @@ impl TopicOrPartition {
 
 /// The newest entry of one kind of source.
 #[derive(Serialize)]
-pub struct CheckpointReport {
+struct CheckpointReport {
     kind: String,
     version: u16,
     position: String,
@@ -465,7 +465,7 @@ pub struct CheckpointReport {
     counters: DeliveryCounters,
 }
 
-pub fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
+fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
     let report = |(file, entry): (&SourceState, &OpaqueState)| CheckpointReport {
         kind: entry.checkpoint.kind.clone(),
         version: entry.checkpoint.version,
@@ -479,7 +479,7 @@ pub fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
     files.newest_opaque(source).into_iter().map(report).collect()
 }
 
-pub fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {
+fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {
     let rows = checkpoints.iter().map(|it| {
         let DeliveryCounters { messages, errors, resets, .. } = it.counters;
         let [messages, errors, resets] = [messages, errors, resets].map(|n| n.to_string());
@@ -491,7 +491,7 @@ pub fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {
 
 /// The snapshot of one table. Its keys are values of rows, and are not shown.
 #[derive(Serialize)]
-pub struct SnapshotReport {
+struct SnapshotReport {
     slot: String,
     schema: String,
     table: String,
@@ -500,7 +500,7 @@ pub struct SnapshotReport {
     done: bool,
 }
 
-pub fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
+fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
     let mut reports = Vec::new();
     for entry in files.newest_slots(source) {
         let Checkpoint::Slot(slot, snapshots, _) = entry.checkpoint else { continue };
@@ -516,7 +516,7 @@ pub fn snapshots(files: &StateFiles, source: &str) -> Vec<SnapshotReport> {
     reports
 }
 
-pub fn snapshots_text(snapshots: &[SnapshotReport]) -> String {
+fn snapshots_text(snapshots: &[SnapshotReport]) -> String {
     let line = |SnapshotReport { slot, schema, table, condition, rows, done }: &SnapshotReport| {
         let table = format!("{schema}.{table}");
         let condition = condition.as_ref().map(|it| format!(" where {it:?}")).unwrap_or_default();
@@ -529,7 +529,7 @@ pub fn snapshots_text(snapshots: &[SnapshotReport]) -> String {
 }
 
 /// A table of the slots, followed by the details that do not fit into a row.
-pub fn slots_text(captures: &[CaptureReport]) -> String {
+fn slots_text(captures: &[CaptureReport]) -> String {
     let head = ["slot", "position", "timeline", "messages", "errors", "gaps", "stop", "database"];
     let mut text = indented_table(&head, captures.iter().map(row));
     text.extend(captures.iter().map(details));

@@ -52,7 +52,7 @@ pub(crate) struct Missing {
 }
 
 impl Missing {
-    pub fn of_inventory(inventory: &UpstreamInventory) -> Vec<Missing> {
+    pub(super) fn of_inventory(inventory: &UpstreamInventory) -> Vec<Missing> {
         let open = inventory.partitions.iter().filter(|(_, it)| it.position < Some(it.end));
         let missing = open.map(|((topic, partition), it)| Missing {
             topic: topic.clone(),
@@ -113,14 +113,14 @@ pub(crate) struct CutoverSummary {
     pub is_cut_over: bool,
     /// With the exit code of a refusal, and what was seen and what to do.
     pub obstacles: BTreeMap<CutoverObstacle, (Exit, String)>,
-    pub stops: Stops,
+    pub(super) stops: Stops,
     pub missing: Vec<Missing>,
     /// The time up to which `missing` is complete.
     pub upstream_seen_at: Option<String>,
     /// What cannot be known, and what the operator should do next.
     pub warnings: Vec<String>,
     pub tails: Option<Verified>,
-    pub offsets: Option<LastOffsetSync>,
+    pub(super) offsets: Option<LastOffsetSync>,
     /// Its obstacles and warnings follow those above.
     pub readiness: CutoverReadiness,
     /// The topics whose marks were removed, or would be.
