@@ -11,7 +11,7 @@ use crate::admin_client::{AdminClient, ClusterAdmin};
 use crate::config::MirrorOptions;
 use crate::control::Control;
 use crate::control::provision::task::{MirrorTask, REPLY_GRACE};
-use crate::status::readiness::{ReadinessStatus, kind, CutoverConcern, RepeatedCheck};
+use crate::status::readiness::{CutoverConcern, ReadinessStatus, RepeatedCheck, kind};
 
 /// The least pause after a check, in multiples of its duration. A check reads every user and lists
 /// every stream.
