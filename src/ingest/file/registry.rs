@@ -401,21 +401,31 @@ impl Registry {
         Some(new)
     }
 
-    /// An empty file has no head by which its copy could be found. Its entry therefore goes to the
-    /// oldest new sibling, which keeps the order of the lines and their ids.
+    /// An empty file has no first bytes by which its copy could be recognized. Its entry therefore
+    /// goes to the oldest new sibling, which keeps the order of the lines and their ids. If the
+    /// file itself has been renamed since, it takes its place among the `siblings` by its age.
     fn reuse_empty_entries(&mut self, round: &mut Round<'_>, siblings: &mut Vec<Entry>) {
         for (serial, entry) in &mut self.entries {
             let was_empty = std::mem::replace(&mut entry.was_empty, entry.record.head_len == 0);
-            if !was_empty || entry.place.is_rotated || entry.cursor.next.offset > 0 {
+            let is_renamed = entry.place.is_sibling && entry.stage == Stage::Followed;
+            let is_log = !entry.place.is_rotated || is_renamed;
+            if !was_empty || !is_log || entry.cursor.next.offset > 0 {
                 continue;
             }
-            let is_copy = |it: &Entry| {
-                it.stage == Stage::Followed && it.name == entry.name && !entry.resembles(&it.head)
+            let is_copy = |sibling: &Entry| {
+                sibling.stage == Stage::Followed
+                    && sibling.name == entry.name
+                    && !entry.resembles(&sibling.head)
+                    && (!is_renamed || is_older(sibling, entry))
             };
-            if let Some(at) = siblings.iter().position(is_copy) {
-                round.claimed.retain(|_, owner| owner != serial);
-                *entry = siblings.remove(at);
-                round.changes.report_new(entry);
+            let Some(at) = siblings.iter().position(is_copy) else { continue };
+            round.claimed.retain(|_, owner| owner != serial);
+            let displaced = std::mem::replace(entry, siblings.remove(at));
+            round.changes.report_new(entry);
+            if is_renamed {
+                round.reserved.insert(displaced.record.inode);
+                let at = siblings.partition_point(|sibling| is_older(sibling, &displaced));
+                siblings.insert(at, displaced);
             }
         }
     }
@@ -484,6 +494,12 @@ fn review(entry: &mut Entry, found: &Found, plan: &FilePlan) {
             None => entry.is_wanted = false,
         }
     }
+}
+
+/// Whether the rotated file of `entry` was rotated before that of `other`.
+fn is_older(entry: &Entry, other: &Entry) -> bool {
+    rotation::age(&entry.path, entry.record.modified)
+        < rotation::age(&other.path, other.record.modified)
 }
 
 fn nanoseconds(now: Now) -> u64 {

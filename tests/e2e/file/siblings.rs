@@ -112,6 +112,22 @@ fn the_copy_of_a_file_that_was_empty_comes_first() {
 }
 
 #[test]
+fn the_copies_of_a_file_that_was_empty_come_first_even_if_it_was_renamed_later() {
+    let rig = Rig::new("app.log", "rotate_wait = \"50ms\"");
+    rig.append("app.log", "");
+    let daemon = rig.start();
+    routed(&daemon, "the file", |status| status["files"]["followed"] == 1);
+    daemon.stop();
+    rig.append("app.log-20260101", lines(0..10));
+    rig.append("app.log-20260102", lines(10..20));
+    rig.append("app.log", lines(20..30));
+    rig.rename("app.log", "app.log-20260103");
+    rig.append("app.log-20260104", lines(30..40));
+    rig.append("app.log", lines(40..50));
+    expect_without_loss(&rig, rig.start(), &lines(0..50));
+}
+
+#[test]
 fn rotations_that_keep_the_extension_are_sent_once() {
     let rig = Rig::new("app.log", "rotate_wait = \"50ms\"");
     rig.append("app.log", lines(0..10));
