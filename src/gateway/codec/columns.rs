@@ -7,7 +7,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use zstd::zstd_safe::{self, CCtx, DCtx};
+use zstd::zstd_safe::{self, CCtx, CParameter, DCtx};
 
 use super::block::UnpackError;
 use super::effort::Effort;
@@ -21,6 +21,12 @@ const FIELD_LEVEL: i32 = 1;
 /// The zstd level for payloads and user headers that look random. It takes almost no time, but
 /// still finds a payload that is repeated.
 const REPEATS_ONLY_LEVEL: i32 = -64;
+/// At level 1, zstd searches only for repeats of seven bytes or more, with a table of half the
+/// usual size. That is up to a tenth faster. It makes no difference to the size of JSON events, and
+/// makes prose 2 % larger.
+const FAST_SEARCH: [CParameter; 2] = [CParameter::MinMatch(7), CParameter::HashLog(13)];
+/// A value of zero selects the level's own setting.
+const USUAL_SEARCH: [CParameter; 2] = [CParameter::MinMatch(0), CParameter::HashLog(0)];
 /// To decide whether a column looks random, `SAMPLE_LEN` bytes are examined at each of
 /// `SAMPLE_PLACES` evenly spaced positions.
 const SAMPLE_PLACES: usize = 16;
@@ -195,7 +201,11 @@ impl Compressor {
         self.frame.clear();
         self.frame.reserve(zstd_safe::compress_bound(column.len()));
         // zstd fails only if it runs out of memory, and the column is then sent uncompressed.
-        let len = self.context.compress(&mut self.frame, column, level).ok()?;
+        self.context.set_parameter(CParameter::CompressionLevel(level)).ok()?;
+        for parameter in if level == 1 { FAST_SEARCH } else { USUAL_SEARCH } {
+            self.context.set_parameter(parameter).ok()?;
+        }
+        let len = self.context.compress2(&mut self.frame, column).ok()?;
         (len + 3 < column.len()).then_some(&self.frame)
     }
 }
