@@ -304,6 +304,8 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 ShardCommand::AddRouted(spec, worker) => {
                     self.workers.extend(worker.map(|worker| (spec.id, worker)));
                     self.events.push_input(Input::AddRouted(spec));
+                    // Status has no counters for the source until its first report.
+                    self.next_report_at = Millis(0);
                 }
                 ShardCommand::Cluster(key, plan) => {
                     self.session_caches.remove(&key);
