@@ -1,5 +1,5 @@
 //! Reads consecutive *ranges* of one partition's backlog at the same time, over the connections of
-//! a [`ReadPool`](super::read_pool::ReadPool), and hands them to the reader in order.
+//! a [`ReadPool`], and hands them to the reader in order.
 //!
 //! Reading ahead only saves time, and never decides anything. A range begins one message early, and
 //! is used only if that message equals the last one that the reader has accepted. Any other range
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::buffers::FeedBuffers;
 use super::parts::FeedParts;
-use super::read_pool::{ConnectionDemand, ConnectionQuota};
+use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
 use crate::ingest::iggy::ReadAheadReply;
@@ -172,6 +172,9 @@ impl ReadAhead {
             if quota.pooled == 0 || !self.request_range(parts, ctx, next, quota) {
                 break;
             }
+        }
+        if let Some(quota) = quota {
+            ReadPool::cancel_surplus(ctx.conns, &parts.config.plan.key, quota, ctx.out);
         }
         let has_pool =
             || ctx.conns.pooled(&parts.config.plan.key).any(|conn| ctx.conns.is_up(conn));

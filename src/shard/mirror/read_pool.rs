@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::batch::FeedId;
+use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
-use crate::shard::event::ConnId;
+use crate::shard::event::{ConnId, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
@@ -106,6 +106,20 @@ impl ReadPool {
         None
     }
 
+    /// Cancels the logins of connections beyond the quota.
+    ///
+    /// The quota shrinks during a start, when further feeds and shards begin to read. A server
+    /// answers nobody while it checks a password, so each needless login would delay the polls.
+    pub(super) fn cancel_surplus(
+        conns: &mut Conns,
+        source: &SourceKey,
+        quota: ConnectionQuota,
+        out: &mut Vec<Output>,
+    ) {
+        let surplus: Vec<ConnId> = conns.pooled(source).skip(quota.pooled).collect();
+        surplus.into_iter().for_each(|conn| conns.cancel_pooled_dial(conn, out));
+    }
+
     /// Records that a feed could read more, but has used all the connections of its quota.
     pub(super) fn handle_shortage(&mut self, now: Millis, quota: ConnectionQuota) {
         if quota.is_capped {
@@ -130,7 +144,51 @@ impl ReadPool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::config::{ClusterPlan, Credentials, Settle};
+    use crate::shard::event::Place;
+    use crate::shard::pipeline::conns::Side;
+
+    #[test]
+    fn a_smaller_quota_cancels_the_logins_beyond_it_but_keeps_open_connections() {
+        let second = Duration::from_secs(1);
+        let cluster = Arc::new(ClusterPlan {
+            key: "east".into(),
+            addresses: vec!["10.0.0.1:8090".into()],
+            credentials: Credentials::Password { username: "iggy".into(), password: "iggy".into() },
+            connect_timeout: second,
+            request_timeout: second,
+            settle: Settle::always(second),
+            allow_untested_server: false,
+        });
+        let source = SourceKey::from("orders");
+        let options = ConnOptions {
+            feed: FeedId(0),
+            source: &source,
+            side: Side::Upstream,
+            cluster: &cluster,
+            node: None,
+        };
+        let mut conns = Conns::default();
+        for _ in 0..4 {
+            conns.open_pooled(options, Millis(0), Backoff::new(second, second), Millis(10_000));
+        }
+        conns.dial_due(Millis(0), &mut Vec::new());
+        let address = cluster.addresses[0].as_str();
+        conns.up(ConnId(2), Place { address: address.into(), peer: address.into() });
+
+        let quota = ConnectionQuota { pooled: 1, per_feed: 2, is_capped: false };
+        let mut out = Vec::new();
+        ReadPool::cancel_surplus(&mut conns, &source, quota, &mut out);
+        let closed = |output: &Output| match output {
+            Output::Close { conn } => *conn,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(Vec::from_iter(out.iter().map(closed)), [ConnId(1), ConnId(3)]);
+        assert_eq!(Vec::from_iter(conns.pooled(&source)), [ConnId(0), ConnId(2)]);
+    }
 
     #[test]
     fn the_pool_adds_only_what_the_feeds_own_connections_lack() {

@@ -201,6 +201,18 @@ impl Conns {
         self.slots[conn.0 as usize].pooled_until = Some(until);
     }
 
+    /// Gives up a pooled slot that has not logged in yet. Its login may still be waiting for its
+    /// turn, and is then never sent.
+    pub(crate) fn cancel_pooled_dial(&mut self, conn: ConnId, out: &mut Vec<Output>) {
+        let slot = &mut self.slots[conn.0 as usize];
+        if slot.is_joining_pool() && slot.feeds.is_empty() && slot.visitors.is_empty() {
+            slot.pooled_until = None;
+            // The dial has not failed, so the next one need not wait for a back-off.
+            slot.state = SlotState::Closing { proven: true };
+            out.push(Output::Close { conn });
+        }
+    }
+
     /// The pooled slots of a source.
     pub(crate) fn pooled(&self, source: &SourceKey) -> impl Iterator<Item = ConnId> {
         let is_pooled = |conn: &ConnId| self.slot(*conn).pooled_until.is_some();
