@@ -526,8 +526,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the slot holds")]
-    fn two_holders_of_the_slot_are_a_bug() {
+    #[should_panic(expected = "the oversize permit covers")]
+    fn two_holders_of_the_oversize_permit_are_a_bug() {
         let mut budget = Budget::new(16 * MIB);
         budget.hold_slot(&mut Reservation::default(), Some(0));
         budget.hold_slot(&mut Reservation::default(), Some(0));
