@@ -109,7 +109,7 @@ fn a_field_cannot_hide_behind_a_failed_split_or_unwrap_or_in_a_string() {
     assert_eq!(alone.producer.scratch.unreadable, UnreadableCounts { passed: 1, refused: 0 });
 }
 
-/// A row whose key has all its columns, with the text that names it.
+/// A row whose key has all its columns, with the text that names its place.
 struct Row(&'static str);
 
 impl Columns for Row {
@@ -135,7 +135,11 @@ impl Message for Row {
     }
 
     fn describe(&self) -> String {
-        self.0.to_owned()
+        self.describe_with_key("hush")
+    }
+
+    fn describe_with_key(&self, key: &str) -> String {
+        format!("{}, key {key}", self.0)
     }
 }
 
@@ -151,14 +155,15 @@ fn what_names_a_row_lacks_the_columns_that_are_removed() {
         let mut config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
         let mut producer = Producer::with_plan(config.routed.remove(0).delivery);
         let route = producer.bind("public", "t", &[("email", true)]).unwrap();
-        for (named, shown) in [("row 1, key hush", "row 1"), ("row [\"hush\"] of t", "a row")] {
-            let Ok(mut it) = Prepared::new(&route, Row(named), &mut Scratch::default(), |_, _| {});
-            let message = &mut it;
-            assert_eq!(Message::key(&message), br#"{"id":1}"#);
-            assert_eq!(Message::describe(&message), format!("{shown}, key {{\"id\":1}}"));
-            assert!(Message::routed_field(&message).is_some_and(|it| !it.contains("hush")));
-        }
+        let Ok(mut prepared) =
+            Prepared::new(&route, Row("row 1"), &mut Scratch::default(), |_, _| {});
+        let message = &mut prepared;
+        assert_eq!(Message::key(&message), br#"{"id":1}"#);
+        assert_eq!(Message::describe(&message), r#"row 1, key {"id":1}"#);
+        assert!(Message::routed_field(&message).is_some_and(|field| !field.contains("hush")));
     }
+    // A poller's own description shows its whole key, so the default must not include it.
+    assert_eq!(Message::describe_with_key(&Bytes(2, b"[]"), "k"), "a row, key k");
 }
 
 #[test]
