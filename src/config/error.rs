@@ -94,6 +94,14 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
+/// The text of a finding: seen, expected and advice.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FindingText {
+    pub seen: String,
+    pub expected: String,
+    pub advice: String,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,11 +19,12 @@ use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::describe::{ConfigNode, RecordedKeys, Used, keys};
 use super::direction::Directions;
+pub(crate) use super::error::FindingText;
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
 use super::value;
 pub(super) use super::wording::dotted;
-pub(crate) use super::wording::{FindingText, list, nearest, short, words};
+pub(crate) use super::wording::{list, nearest, short, words};
 use crate::secret::Secret;
 
 /// The file being read, and its findings so far.

@@ -4,7 +4,7 @@
 //! An expanded value is never shown, so errors contain only the name of the variable or file.
 //! References within an expanded value are not expanded again.
 
-use super::wording::FindingText;
+use super::error::FindingText;
 use crate::secret::Secret;
 
 /// Resolves references. The real implementation reads the process's environment and files.

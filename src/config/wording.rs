@@ -2,15 +2,8 @@
 //! do. The helpers quote a value without exposing credentials, and suggest the nearest valid word
 //! for a misspelling.
 
+use super::error::FindingText;
 use super::secret;
-
-/// The text of a finding: seen, expected and advice.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct FindingText {
-    pub seen: String,
-    pub expected: String,
-    pub advice: String,
-}
 
 /// Builds the text of a finding.
 pub(crate) fn words(

@@ -9,10 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Error;
-use super::group::Units;
 use super::lag::{Lag, Unit};
-use super::model::{Report, Source, Text};
-use super::snapshots::Snapshots;
+use super::model::{Report, Snapshots, Source, Text, Units};
 use super::tables::{problems, span};
 use crate::cli::Exit;
 use crate::pg_wire::Lsn;

@@ -1,12 +1,10 @@
-//! Reads and formats the members of a group of daemons and what each one owns, for `tidegate
-//! status`.
+//! Formats the members of a group of daemons and what each one owns, for `tidegate status`.
 //!
 //! The members write these texts to etcd themselves, so every text and list is cut to a limit.
 
 use indicatif::HumanCount;
-use serde::Deserialize;
 
-use super::model::Text;
+use super::model::{Group, Member, Owned, Text, Units};
 use super::tables::TextTable;
 
 const MAX_MEMBERS: usize = 100;
@@ -14,49 +12,6 @@ const MAX_MEMBERS: usize = 100;
 const MAX_ROWS_PER_OWNER: usize = 10;
 const MAX_RANGES: usize = 12;
 const MAX_CELL_CHARS: usize = 80;
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Group {
-    pub name: Text,
-    pub member: Text,
-    pub has_lease: bool,
-    pub problem: Option<Text>,
-    pub members: Vec<Member>,
-    pub unowned: Vec<Owned>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Member {
-    pub id: Text,
-    pub name: Text,
-    pub home: Text,
-    pub admin: Option<Text>,
-    pub version: Text,
-    pub is_self: bool,
-    pub is_leaving: bool,
-    pub disagrees: Vec<Text>,
-    pub units: u64,
-    pub owns: Vec<Owned>,
-}
-
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct Owned {
-    pub source: Text,
-    pub topic: Option<Text>,
-    pub partitions: Vec<u32>,
-}
-
-/// The units of a shared source.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct Units {
-    pub total: u64,
-    pub owned: u64,
-    pub unowned: u64,
-}
 
 impl Group {
     pub fn own(&self) -> Option<&Member> {

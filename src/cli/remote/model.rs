@@ -11,8 +11,6 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use super::Error;
-use super::group::{Group, Units};
-use super::snapshots::Snapshots;
 use crate::config::{LagUnit, nearest};
 use crate::pg_wire::Lsn;
 use crate::status::Status;
@@ -410,6 +408,83 @@ impl fmt::Display for Topic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.stream, self.topic)
     }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Group {
+    pub name: Text,
+    pub member: Text,
+    pub has_lease: bool,
+    pub problem: Option<Text>,
+    pub members: Vec<Member>,
+    pub unowned: Vec<Owned>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Member {
+    pub id: Text,
+    pub name: Text,
+    pub home: Text,
+    pub admin: Option<Text>,
+    pub version: Text,
+    pub is_self: bool,
+    pub is_leaving: bool,
+    pub disagrees: Vec<Text>,
+    pub units: u64,
+    pub owns: Vec<Owned>,
+}
+
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct Owned {
+    pub source: Text,
+    pub topic: Option<Text>,
+    pub partitions: Vec<u32>,
+}
+
+/// The units of a shared source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct Units {
+    pub total: u64,
+    pub owned: u64,
+    pub unowned: u64,
+}
+
+/// `capture.snapshots` in `/status`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Snapshots {
+    pub reading: u64,
+    pub blocked: u64,
+    pub queued: u64,
+    pub done: u64,
+    #[serde(flatten)]
+    pub progress: Progress,
+    /// The unfinished come first. The daemon may leave some out.
+    pub tables: Vec<TableSnapshot>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TableSnapshot {
+    pub table: Text,
+    #[serde(rename = "where")]
+    pub condition: Option<Text>,
+    pub stage: Text,
+    #[serde(flatten)]
+    pub progress: Progress,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Progress {
+    pub rows_done: u64,
+    pub rows_estimate: Option<u64>,
+    pub rows_per_second: Option<f64>,
+    pub eta_seconds: Option<f64>,
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use super::Error;
 use super::catch_up::{CatchUp, CatchUpProgress};
-use super::group::{Group, Member};
-use super::model::{Report, Source, Text};
+use super::model::{Group, Member, Report, Source, Text};
 use crate::cli::Exit;
 
 /// The missing owners that an error names.

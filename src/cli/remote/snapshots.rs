@@ -3,44 +3,9 @@
 use std::time::Duration;
 
 use indicatif::HumanCount;
-use serde::Deserialize;
 
-use super::model::{Source, Text};
+use super::model::{Progress, Snapshots, Source, Text};
 use super::tables::{TextTable, span};
-
-/// `capture.snapshots` in `/status`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Snapshots {
-    reading: u64,
-    blocked: u64,
-    queued: u64,
-    done: u64,
-    #[serde(flatten)]
-    progress: Progress,
-    /// The unfinished come first. The daemon may leave some out.
-    tables: Vec<TableSnapshot>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct TableSnapshot {
-    table: Text,
-    #[serde(rename = "where")]
-    condition: Option<Text>,
-    stage: Text,
-    #[serde(flatten)]
-    progress: Progress,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Progress {
-    rows_done: u64,
-    rows_estimate: Option<u64>,
-    rows_per_second: Option<f64>,
-    eta_seconds: Option<f64>,
-}
 
 impl Snapshots {
     /// The snapshots of a capture, unless all are done.

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount};
 
-use super::group::Units;
 use super::lag::{Lag, Unit};
-use super::model::{Backlog, Condition, Destination, Feed, Finding, Outcome, Report, Source, Text};
+use super::model::{
+    Backlog, Condition, Destination, Feed, Finding, Outcome, Report, Source, Text, Units,
+};
 use crate::status::Status;
 use crate::status::advice::TO_DO;
 use crate::status::reason::STANDBY;

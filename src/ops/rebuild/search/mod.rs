@@ -11,6 +11,7 @@
 //! [`fork`] find where the logs part and [`sift`] find the copied messages after that. Memory use
 //! is one reply per side. An implausible reply (a jump, or a log without the messages it counts) is
 //! requested again on a new connection. A jump that persists is a hole.
+#![warn(clippy::disallowed_methods, reason = "the search is pure, unlike the command around it")]
 
 pub(crate) mod agreement;
 pub mod entry;
