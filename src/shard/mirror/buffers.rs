@@ -9,7 +9,7 @@ use super::compare::COMPARE_BYTES;
 use crate::batch::FeedId;
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
-use crate::shard::pipeline::budget::{LARGE_SLOT, Reservation};
+use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
 use crate::shard::pipeline::conns::TOPIC_REPLY;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
@@ -103,7 +103,7 @@ impl FeedBuffers {
     }
 
     pub fn query_limit(&self) -> u64 {
-        if self.has_permit() { LARGE_SLOT } else { QUERY_BYTES }
+        if self.has_permit() { OVERSIZE_PERMIT_BYTES } else { QUERY_BYTES }
     }
 
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {

@@ -547,7 +547,7 @@ impl Feed {
         self.durable_position = position;
     }
 
-    pub fn handle_large_slot(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
         let can_poll =
             self.stage == FeedStage::Copying && ctx.conns.is_up(self.parts.upstream.conn());
         let can_use = (can_poll || self.stage == FeedStage::WaitingForPermit) && !ctx.draining;

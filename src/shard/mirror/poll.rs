@@ -19,7 +19,7 @@ use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
 use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
-use crate::shard::pipeline::budget::LARGE_SLOT;
+use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
@@ -277,7 +277,7 @@ impl FeedPoller {
         };
         if parts.buffers.has_permit() {
             poll.count = 1;
-            poll.reserve = LARGE_SLOT;
+            poll.reserve = OVERSIZE_PERMIT_BYTES;
         } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
             self.needs_permit = true;
             return request_permit(parts, ctx);
@@ -625,7 +625,7 @@ impl FeedPoller {
             Failure::TooLarge { size } if parts.buffers.has_permit() => {
                 let detail = format!(
                     "the message at upstream offset {} needs a frame of {size} bytes, at most \
-                     {LARGE_SLOT} can be buffered",
+                     {OVERSIZE_PERMIT_BYTES} can be buffered",
                     parts.upstream.reader().cursor()
                 );
                 if !is_poll {

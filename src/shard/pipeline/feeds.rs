@@ -61,7 +61,7 @@ impl AnyFeed {
 
     pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
         match self {
-            AnyFeed::Mirror(feed) => feed.handle_large_slot(ctx),
+            AnyFeed::Mirror(feed) => feed.handle_oversize_permit(ctx),
             AnyFeed::Routed(feed) => feed.handle_oversize_permit(ctx),
         }
     }
