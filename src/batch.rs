@@ -9,6 +9,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::batch::*;
 use crate::time::UnixMicros;
 
 /// A configured upstream, named by its key in `[sources.<key>]`.
@@ -99,12 +102,12 @@ pub struct KnownTable {
     /// The earliest LSN at which the table is known to have been captured, under any name.
     pub since: u64,
     /// Decides how the table's rows are handled under a name that is not configured.
-    pub custody: Custody,
+    pub custody: CaptureStatus,
 }
 
 /// The capture status of a [`KnownTable`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Custody {
+pub enum CaptureStatus {
     /// The table is captured, and its rows must be delivered.
     Captured,
     /// The table is captured under another name, from this LSN on at the latest.

@@ -9,6 +9,7 @@ pub mod admin {
     SourceView, View, liveness, readiness, status_report};
 }
 pub mod bench_relay { pub use crate::bench::relay::CopierKind as Who; }
+pub mod batch { pub use crate::batch::CaptureStatus as Custody; }
 pub mod cli {
     pub use crate::{daemon::announce, ops::statedir};
     pub mod check_online { pub use crate::compat::cli::findings; }
@@ -30,6 +31,7 @@ pub mod config { pub use crate::compat::config::{load, load_without_credentials,
     parse_without_credentials}; }
 pub mod config_plan { pub use crate::compat::config::Plan; }
 pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
+pub mod fanout_ensure { pub use crate::fanout::ensure::TopicSpec as Recipe; }
 pub mod fanout_explain { pub use crate::compat::routed::explain; }
 pub mod fanout {
     pub mod lanes { pub use crate::fanout::queues::{Acked, QueueId as LaneId, QueueOptions as
@@ -47,6 +49,7 @@ pub mod ingest_postgres_cdc {
     pub mod test_lines { pub use crate::ingest::postgres_cdc::test_decoding::{FactColumn, Known,
         Lines, TableFact, commit_time}; }
 }
+pub mod pg_wire_startup { pub use crate::pg_wire::startup::StartupSslMode as SslWish; }
 pub mod loopback { pub use crate::loopback::InProcessBroker as Inside; }
 pub mod shard {
     pub mod ballot { pub use crate::shard::cluster::quorum::{EndOffsetQuery as Inquiry, Shown,

@@ -4,13 +4,13 @@
 use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure};
 use crate::iggy_wire::build::encode_header;
 
-/// Longest name, bytes.
+/// The most bytes that the name of an Iggy stream or topic can have.
 pub const LONGEST_NAME: usize = 255;
 
 /// Why a message is not sent to its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The destination table is full.
+    /// The source has reached `max_destinations`.
     Cap,
     /// The denylist matches the destination.
     Denylist,
@@ -18,7 +18,7 @@ pub enum Reason {
     Unknown,
     /// The name is not valid in Iggy.
     InvalidName,
-    /// The destination keeps failing.
+    /// The destination's circuit breaker is open, because its requests keep failing.
     CircuitOpen,
     /// The topic has no such partition.
     PartitionIdOutOfRange,
@@ -38,7 +38,7 @@ impl Reason {
         Reason::TooLarge,
     ];
 
-    /// The label of metrics, headers and status.
+    /// The reason's name, as used in metrics, dead-letter headers and status.
     pub fn as_str(self) -> &'static str {
         match self {
             Reason::Cap => "cap",
@@ -113,7 +113,7 @@ pub fn dead_letter_headers(out: &mut Vec<u8>, reason: Reason, stream: &[u8], top
     reason_headers(out, reason.as_str(), stream, topic);
 }
 
-/// [`dead_letter_headers`], also for a reason that is no [`Reason`].
+/// Like [`dead_letter_headers`], with the reason as text, for reasons outside [`Reason`].
 pub(super) fn reason_headers(out: &mut Vec<u8>, reason: &str, stream: &[u8], topic: &[u8]) {
     encode_header(out, "tidegate_reason", reason);
     for (key, value) in [("tidegate_stream", stream), ("tidegate_topic", topic)] {

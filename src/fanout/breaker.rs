@@ -10,12 +10,12 @@ use crate::time::Millis;
 pub struct Breaker {
     plan: BreakerPlan,
     failures: u32,
-    state: State,
+    state: BreakerState,
     trips: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum BreakerState {
     Closed,
     Open {
         until: Millis,
@@ -40,23 +40,23 @@ pub enum Permit {
 impl Breaker {
     /// Creates a closed breaker.
     pub fn new(plan: BreakerPlan) -> Breaker {
-        Breaker { plan, failures: 0, state: State::Closed, trips: 0 }
+        Breaker { plan, failures: 0, state: BreakerState::Closed, trips: 0 }
     }
 
     /// Whether a request may be sent now.
     pub fn permit(&self, now: Millis) -> Permit {
         match self.state {
-            State::Closed => Permit::Yes,
-            State::Open { until } if now < until => Permit::At(until),
-            State::Open { .. } => Permit::Probe,
-            State::Probing => Permit::Wait,
+            BreakerState::Closed => Permit::Yes,
+            BreakerState::Open { until } if now < until => Permit::At(until),
+            BreakerState::Open { .. } => Permit::Probe,
+            BreakerState::Probing => Permit::Wait,
         }
     }
 
     /// Records that the request allowed by [`Permit::Probe`] was sent.
     pub fn probe(&mut self) {
-        if matches!(self.state, State::Open { .. }) {
-            self.state = State::Probing;
+        if matches!(self.state, BreakerState::Open { .. }) {
+            self.state = BreakerState::Probing;
         }
     }
 
@@ -64,7 +64,7 @@ impl Breaker {
     pub fn succeeded(&mut self) -> bool {
         let was_open = self.is_open();
         self.failures = 0;
-        self.state = State::Closed;
+        self.state = BreakerState::Closed;
         was_open
     }
 
@@ -72,22 +72,22 @@ impl Breaker {
     pub fn failed(&mut self, now: Millis) -> bool {
         self.failures = self.failures.saturating_add(1);
         let opens = match self.state {
-            State::Closed => self.failures >= self.plan.failure_threshold,
-            State::Probing => true,
+            BreakerState::Closed => self.failures >= self.plan.failure_threshold,
+            BreakerState::Probing => true,
             // This is the reply to a request that was sent before the breaker opened.
-            State::Open { .. } => return false,
+            BreakerState::Open { .. } => return false,
         };
         if opens {
-            self.trips += u64::from(self.state == State::Closed);
-            self.state = State::Open { until: now + self.plan.cool_down };
+            self.trips += u64::from(self.state == BreakerState::Closed);
+            self.state = BreakerState::Open { until: now + self.plan.cool_down };
         }
         opens
     }
 
     /// Records an inconclusive result. If it was the probe's, another probe may be sent.
     pub fn undecided(&mut self, now: Millis) {
-        if self.state == State::Probing {
-            self.state = State::Open { until: now };
+        if self.state == BreakerState::Probing {
+            self.state = BreakerState::Open { until: now };
         }
     }
 
@@ -110,7 +110,7 @@ impl Breaker {
 
     /// Open, or being probed.
     pub fn is_open(&self) -> bool {
-        self.state != State::Closed
+        self.state != BreakerState::Closed
     }
 
     /// Failures in a row.
@@ -126,9 +126,9 @@ impl Breaker {
     /// The label in status.
     pub fn as_str(&self) -> &'static str {
         match self.state {
-            State::Closed => "closed",
-            State::Open { .. } => "open",
-            State::Probing => "half_open",
+            BreakerState::Closed => "closed",
+            BreakerState::Open { .. } => "open",
+            BreakerState::Probing => "half_open",
         }
     }
 }

@@ -49,8 +49,8 @@ pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str)
 /// Appends the values that routed one message, apart from its stream and topic.
 pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Columns) {
     match route.origin.as_deref() {
-        Some(Origin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
-        Some(Origin::Mapping(value)) => encode_header(out, MATCH, value),
+        Some(RouteOrigin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
+        Some(RouteOrigin::Mapping(value)) => encode_header(out, MATCH, value),
         None => false,
     };
     let partition = match route.wish(row) {
@@ -70,13 +70,14 @@ pub(super) fn write_unencoded(out: &mut Vec<u8>) {
 /// copy of it.
 pub(super) fn write_unmapped(
     out: &mut Vec<u8>,
-    (plan, route): (&DeliveryPlan, &BoundRoute),
+    plan: &DeliveryPlan,
+    route: &BoundRoute,
     request_headers: &[u8],
 ) {
     if let Some(selector) = plan.route().and_then(|it| it.topic.as_ref())
         && selector.header().is_some()
         && route.origin.is_none()
-        && let Some(value) = selected_text(plan, selector, (&[][..], request_headers))
+        && let Some(value) = selected_text(plan, selector, &[], request_headers)
     {
         encode_header(out, MATCH, &String::from_utf8_lossy(&value));
     }
@@ -84,16 +85,16 @@ pub(super) fn write_unmapped(
 
 /// What a route was bound for.
 #[derive(Debug)]
-pub(super) enum Origin {
+pub(super) enum RouteOrigin {
     Table(TableName),
     /// This value in the mapping of the route transform.
     Mapping(String),
 }
 
-impl Origin {
-    pub fn of_table(schema: &str, name: &str) -> Option<Arc<Origin>> {
+impl RouteOrigin {
+    pub fn of_table(schema: &str, name: &str) -> Option<Arc<RouteOrigin>> {
         let table = TableName { schema: schema.to_owned(), name: name.to_owned() };
-        (!name.is_empty()).then(|| Arc::new(Origin::Table(table)))
+        (!name.is_empty()).then(|| Arc::new(RouteOrigin::Table(table)))
     }
 }
 
@@ -125,21 +126,21 @@ fn settings<const N: usize>(all: [(&str, &Option<String>); N]) -> String {
 }
 
 /// A message of a dead-letter topic.
-pub(crate) struct Letter<'a> {
+pub(crate) struct DeadLetterMessage<'a> {
     pub payload: &'a [u8],
     /// The encoded headers that the message had before it became a dead letter.
     pub own_headers: &'a [u8],
     added: Vec<UserHeader<'a>>,
 }
 
-impl<'a> Letter<'a> {
+impl<'a> DeadLetterMessage<'a> {
     /// Accepts any bytes. A message that was a dead letter before keeps those earlier headers.
-    pub fn parse(payload: &'a [u8], headers: &'a [u8]) -> Letter<'a> {
+    pub fn parse(payload: &'a [u8], headers: &'a [u8]) -> DeadLetterMessage<'a> {
         let mut all: Vec<_> = user_headers(headers).collect();
         let first = all.iter().rposition(|it| it.key == REASON.as_bytes()).unwrap_or(all.len());
         let added = all.split_off(first);
         let own_headers = &headers[..added.first().map_or(headers.len(), |it| it.start)];
-        Letter { payload, own_headers, added }
+        DeadLetterMessage { payload, own_headers, added }
     }
 
     /// One of the headers that were added.
@@ -220,7 +221,7 @@ impl<'a> Letter<'a> {
         let later = || plan.transforms.iter().rev().take_while(|it| it.name() != "route");
         let is_header = selector.header().is_some();
         let may_lack = is_header || later().next().is_some();
-        let read = selected_text(plan, selector, (self.payload, self.own_headers));
+        let read = selected_text(plan, selector, self.payload, self.own_headers);
         let is_intact = read.is_some() && (is_header || later().all(Transform::is_removal));
         if recorded.is_none() && is_same && may_lack && !is_intact {
             // `on_missing_destination` has not seen a message that `encode` refused.
@@ -280,7 +281,7 @@ impl<'a> Letter<'a> {
         });
         let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(plan);
         if let Some(selector) = plan.partition_key().filter(|_| !is_same)
-            && let Some(key) = selected_text(plan, selector, (self.payload, self.own_headers))
+            && let Some(key) = selected_text(plan, selector, self.payload, self.own_headers)
         {
             return Some(PartitionRequest::Hash(partition::hash(&key)));
         }

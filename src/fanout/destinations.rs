@@ -1,11 +1,13 @@
-//! The destination table: the state of every stream and topic that a message was routed to. Lookups
-//! use the bytes of the names without copying them.
+//! The destination table, which has an entry for every stream and topic that a message was routed
+//! to. Lookups use the bytes of the names without copying them.
 //!
-//! At most `max_destinations` records are live, and none is ever removed, so a record's id stays
-//! valid for the life of the table. The default destination counts from its first message, and gets
-//! a record even if the limit is reached by then. Refused destinations whose messages are held have
-//! separate records: up to the same number, then one shared record for the rest. So their number is
-//! bounded for any input, and each destination keeps its order.
+//! At most `max_destinations` entries are live, which means admitted. No entry is ever removed, so
+//! an id stays valid for the life of the table. The default destination counts toward the limit
+//! from its first message on, and is admitted even if the limit is reached by then.
+//!
+//! A refused destination whose messages are held also gets an entry, so that its messages keep
+//! their order. There are at most `max_destinations` of those, and further refused destinations
+//! share one entry.
 
 mod recent;
 
@@ -26,74 +28,77 @@ use crate::iggy_wire::SendTo;
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
 
-/// The id of a record in the table.
+/// Identifies an entry of the destination table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DestId(pub u32);
 
 impl DestId {
-    /// The index in the table.
+    /// The entry's index in the destination table.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// The admission status of a record.
+/// Whether admission accepts the messages of a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Admitted.
+    /// The destination is admitted.
     Live,
-    /// Refused, with its messages held.
+    /// The destination is refused for this reason, and its messages are held.
     Refused(Reason),
-    /// The messages without a destination.
+    /// The entry is a placeholder for messages that have no destination.
     Nowhere,
 }
 
 /// The counters of a destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DestinationCounters {
-    /// Messages acked.
+    /// The number of messages that were acked.
     pub messages: u64,
-    /// The bytes of those messages, as records.
+    /// The size of the records that were acked, in bytes.
     pub bytes: u64,
-    /// Sends acked.
+    /// The number of sends that were acked.
     pub sends: u64,
-    /// Sends and creations that failed.
+    /// The number of sends and topic creations that failed.
     pub errors: u64,
-    /// How often the destination assigned an offset for a second time.
+    /// How often the destination lost acked messages, which shows when it assigns an offset for a
+    /// second time.
     pub lost_tails: u64,
 }
 
-/// One record.
+/// The entry of one stream and topic in the destination table.
 #[derive(Debug)]
 pub struct Destination {
-    /// The name, or a printable form of an invalid one.
+    /// The stream and topic. An invalid name is stored in a printable form.
     pub topic: TopicName,
-    /// The admission status.
+    /// Whether admission accepts the destination's messages.
     pub standing: Standing,
     /// The topic's metadata, once it was looked up.
     pub facts: Option<TopicFacts>,
     /// The state of the topic's lookup and creation.
     pub ensure: Ensure,
-    /// The circuit breaker.
+    /// The circuit breaker, which pauses requests after repeated failures.
     pub breaker: Breaker,
-    /// The counters.
+    /// The counts of acked messages and of errors.
     pub counters: DestinationCounters,
-    /// Latest error in words.
+    /// The text of the latest error, for status.
     pub last_error: Option<Arc<str>>,
-    /// Held rows that need an operator's decision: the first of each batch, with the batch's
-    /// number.
+    /// Descriptions of the rows that are held for an operator: the first such row of each batch,
+    /// with the batch number.
     pub kept: VecDeque<(u64, Arc<str>)>,
-    /// The creation time of the topic that was seen last. A different time means a recreated topic.
+    /// The topic's creation time at the last lookup. If it changes, the topic was deleted and
+    /// created again.
     pub created_at: Option<u64>,
     /// Whether the plan requires durable acks and this topic does not give them.
     pub is_volatile: bool,
-    /// The round-robin position among the partitions.
+    /// The round-robin counter that selects the partition for messages without a key.
     pub turn: u32,
-    /// Largest record that fits a frame with these names.
+    /// The size of the largest record that fits a frame together with this stream and topic name.
     pub most_record: usize,
-    /// `exactly_once` allows no send until it has read the topic and saved its offsets.
+    /// Whether `exactly_once` blocks sends, because it has yet to read the topic back and save its
+    /// offsets.
     pub(crate) is_held: bool,
-    /// Whether `last_error` is about a missing grant.
+    /// Whether `last_error` means that the Iggy user lacks a permission.
     is_denied: bool,
     stream_key: Box<[u8]>,
     topic_key: Box<[u8]>,
@@ -102,21 +107,23 @@ pub struct Destination {
 impl Destination {
     /// Replaces the latest error.
     pub(crate) fn set_error(&mut self, text: &str) {
-        (self.last_error, self.is_denied) = (Some(text.into()), false);
+        self.last_error = Some(text.into());
+        self.is_denied = false;
     }
 
     /// Counts a failed request, which becomes the latest error.
     pub(crate) fn count_failure(&mut self, text: &str, is_denied: bool) {
         self.counters.errors += 1;
-        (self.last_error, self.is_denied) = (Some(text.into()), is_denied);
+        self.last_error = Some(text.into());
+        self.is_denied = is_denied;
     }
 
-    /// Whether the latest error is a request for which the user lacks a grant.
+    /// Whether the latest error means that the Iggy user lacks a permission.
     pub(crate) fn is_denied(&self) -> bool {
         self.is_denied
     }
 
-    /// Partitions, once known.
+    /// The topic's partition count, once it has been looked up.
     pub fn partitions(&self) -> Option<u32> {
         self.facts.as_ref().map(|facts| facts.partitions)
     }
@@ -126,113 +133,115 @@ impl Destination {
         self.partitions().filter(|_| self.is_live())
     }
 
-    /// Admitted.
+    /// Whether the destination is admitted.
     pub fn is_live(&self) -> bool {
         self.standing == Standing::Live
     }
 
-    /// Whether the destination failed recently, so that its requests should not share a connection.
+    /// Whether the destination failed recently. Its requests then get a connection of their own, so
+    /// that a timeout does not hurt other destinations.
     pub fn is_suspect(&self) -> bool {
         self.breaker.failures() > 0
     }
 }
 
-/// The table.
+/// The destination table of one routed source.
 #[derive(Debug)]
 pub struct Destinations {
-    records: Vec<Destination>,
+    entries: Vec<Destination>,
     by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
     recent: Recent,
     breaker: BreakerPlan,
-    most: u32,
+    max_destinations: u32,
     live: u32,
     refused: u32,
-    /// The shared record of refused destinations that have no record of their own.
-    others: Option<DestId>,
+    /// The entry that refused destinations share when they cannot get one of their own.
+    shared_refused: Option<DestId>,
     nowhere: Option<DestId>,
     unreadable: Option<DestId>,
-    /// The default destination, until it gets a message.
-    unused: Option<DestId>,
+    /// The default destination, while it has had no message and so does not count toward the limit.
+    unused_default: Option<DestId>,
 }
 
 impl Destinations {
-    /// An empty table for at most `most` live records.
-    pub fn new(most: u32, breaker: BreakerPlan) -> Destinations {
+    /// Creates an empty table that admits at most `max_destinations` destinations.
+    pub fn new(max_destinations: u32, breaker: BreakerPlan) -> Destinations {
         Destinations {
-            records: Vec::new(),
+            entries: Vec::new(),
             by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
             recent: Recent::default(),
             breaker,
-            most,
+            max_destinations,
             live: 0,
             refused: 0,
-            others: None,
+            shared_refused: None,
             nowhere: None,
             unreadable: None,
-            unused: None,
+            unused_default: None,
         }
     }
 
-    /// The record of these names, if there is one.
+    /// Finds the entry for this stream and topic.
     #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        self.recent.find(stream, topic, || self.look_up(stream, topic))
+        self.recent.find(stream, topic, || self.find_by_hash(stream, topic))
     }
 
     #[inline(never)]
-    fn look_up(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
+    fn find_by_hash(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
         let hash = hash_of(&self.hasher, stream, topic);
         let found = self.by_name.find(hash, |index| {
-            let record = self.records.get(*index as usize);
-            record
-                .is_some_and(|record| *record.topic_key == *topic && *record.stream_key == *stream)
+            let entry = self.entries.get(*index as usize);
+            entry.is_some_and(|entry| *entry.topic_key == *topic && *entry.stream_key == *stream)
         });
         found.map(|index| DestId(*index))
     }
 
-    /// A live record for names that are admitted; `None`: the table is full.
+    /// Finds or creates the entry for names that passed the admission lists. Returns `None` if the
+    /// table is full, or if the names already have a refused entry.
     pub fn admit(&mut self, stream: &str, topic: &str) -> Option<DestId> {
         if let Some(id) = self.find(stream.as_bytes(), topic.as_bytes()) {
             return self.at(id).is_live().then_some(id);
         }
-        if self.live - u32::from(self.unused.is_some()) >= self.most {
+        if self.live - u32::from(self.unused_default.is_some()) >= self.max_destinations {
             return None;
         }
         self.live += 1;
         Some(self.insert(Standing::Live, stream.as_bytes(), topic.as_bytes()))
     }
 
-    /// Exempts a live record from the limit until [`Destinations::mark_used`].
+    /// Exempts an admitted entry from the limit, until [`Destinations::mark_used`] is called for
+    /// it.
     pub(super) fn mark_unused(&mut self, id: DestId) {
-        self.unused = Some(id);
+        self.unused_default = Some(id);
     }
 
-    /// A message goes to this record.
+    /// Records that a message goes to this entry, which then counts toward the limit.
     pub(super) fn mark_used(&mut self, id: DestId) {
-        self.unused.take_if(|unused| *unused == id);
+        self.unused_default.take_if(|unused_default| *unused_default == id);
     }
 
-    /// A record for messages that are held because their destination is refused.
+    /// Finds or creates the entry under which the messages of a refused destination are held.
     pub fn refuse(&mut self, stream: &[u8], topic: &[u8], reason: Reason) -> DestId {
         if let Some(id) = self.find(stream, topic) {
             return id;
         }
         let is_long = stream.len() > LONGEST_NAME || topic.len() > LONGEST_NAME;
-        if is_long || self.refused >= self.most {
-            if let Some(id) = self.others {
+        if is_long || self.refused >= self.max_destinations {
+            if let Some(id) = self.shared_refused {
                 return id;
             }
             let id = self.push(TopicName::new("…", "…"), Standing::Refused(reason));
-            self.others = Some(id);
+            self.shared_refused = Some(id);
             return id;
         }
         self.refused += 1;
         self.insert(Standing::Refused(reason), stream, topic)
     }
 
-    /// The record of messages that have no destination.
+    /// The placeholder entry for messages that have no destination.
     pub fn nowhere(&mut self) -> DestId {
         if let Some(id) = self.nowhere {
             return id;
@@ -242,57 +251,59 @@ impl Destinations {
         id
     }
 
-    /// The record of messages that a transform refuses. They have no destination either.
+    /// The placeholder entry for messages that a transform refuses, and that therefore have no
+    /// destination.
     pub(super) fn unreadable(&mut self) -> DestId {
         let known = self.unreadable;
         let id = known.unwrap_or_else(|| self.push(TopicName::new("", ""), Standing::Nowhere));
         *self.unreadable.insert(id)
     }
 
-    /// Why the messages of a record with [`Standing::Nowhere`] are held.
+    /// The reason, as status shows it, why the messages of a [`Standing::Nowhere`] entry are held.
     pub(super) fn why_nowhere(&self, id: DestId) -> &'static str {
         if self.unreadable == Some(id) { UNREADABLE } else { "no_destination" }
     }
 
-    /// One record.
+    /// The entry with this id.
     pub fn at(&self, id: DestId) -> &Destination {
-        &self.records[id.index()]
+        &self.entries[id.index()]
     }
 
-    /// One record, to change.
+    /// The entry with this id, for modification.
     pub fn at_mut(&mut self, id: DestId) -> &mut Destination {
-        &mut self.records[id.index()]
+        &mut self.entries[id.index()]
     }
 
-    /// Every record.
+    /// Every entry, with its id.
     pub fn all(&self) -> impl Iterator<Item = (DestId, &Destination)> {
-        (0..).map(DestId).zip(&self.records)
+        (0..).map(DestId).zip(&self.entries)
     }
 
-    /// Live records.
+    /// The number of admitted destinations.
     pub fn live(&self) -> u32 {
         self.live
     }
 
-    /// Adds a record that [`Destinations::find`] finds by the bytes of its names.
+    /// Adds an entry and indexes it by its names, so that [`Destinations::find`] finds it.
     fn insert(&mut self, standing: Standing, stream: &[u8], topic: &[u8]) -> DestId {
         let text = String::from_utf8_lossy;
         let id = self.push(TopicName::new(&text(stream), &text(topic)), standing);
-        let record = self.at_mut(id);
-        (record.stream_key, record.topic_key) = (stream.into(), topic.into());
+        let entry = self.at_mut(id);
+        entry.stream_key = stream.into();
+        entry.topic_key = topic.into();
         let hash = hash_of(&self.hasher, stream, topic);
-        let (records, hasher) = (&self.records, &self.hasher);
+        let (entries, hasher) = (&self.entries, &self.hasher);
         self.by_name.insert_unique(hash, id.0, |index| {
-            let record = &records[*index as usize];
-            hash_of(hasher, &record.stream_key, &record.topic_key)
+            let entry = &entries[*index as usize];
+            hash_of(hasher, &entry.stream_key, &entry.topic_key)
         });
         id
     }
 
     fn push(&mut self, topic: TopicName, standing: Standing) -> DestId {
-        let id = DestId(u32::try_from(self.records.len()).unwrap_or(u32::MAX));
-        let around = send_frame_len(&topic.stream, &topic.topic, SendTo::Partition(0), 0);
-        self.records.push(Destination {
+        let id = DestId(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
+        let frame_overhead = send_frame_len(&topic.stream, &topic.topic, SendTo::Partition(0), 0);
+        self.entries.push(Destination {
             topic,
             standing,
             facts: None,
@@ -304,7 +315,7 @@ impl Destinations {
             created_at: None,
             is_volatile: false,
             turn: 0,
-            most_record: MAX_REQUEST - around,
+            most_record: MAX_REQUEST - frame_overhead,
             is_held: false,
             is_denied: false,
             stream_key: Box::default(),
@@ -328,17 +339,18 @@ mod tests {
 
     use super::*;
 
-    fn table(most: u32) -> Destinations {
+    fn table(max_destinations: u32) -> Destinations {
         let cool_down = Duration::from_secs(30);
-        Destinations::new(most, BreakerPlan { failure_threshold: 5, cool_down })
+        Destinations::new(max_destinations, BreakerPlan { failure_threshold: 5, cool_down })
     }
 
     #[test]
     fn names_that_differ_anywhere_are_told_apart() {
         let mut table = table(2_000);
         for name in (0..40).map(|length| "a".repeat(length)) {
-            let others = (0..name.len()).map(|at| format!("{}b{}", &name[..at], &name[at + 1..]));
-            for other in others.chain([name.clone()]) {
+            let shared_refused =
+                (0..name.len()).map(|at| format!("{}b{}", &name[..at], &name[at + 1..]));
+            for other in shared_refused.chain([name.clone()]) {
                 for (stream, topic) in [("s", &*other), (&*other, "s")] {
                     assert_eq!(table.find(stream.as_bytes(), topic.as_bytes()), None);
                     let id = table.admit(stream, topic).unwrap();
@@ -382,11 +394,11 @@ mod tests {
         let mut table = table(2);
         let first = table.refuse(b"s", b"a", Reason::Unknown);
         let second = table.refuse(b"s", b"b", Reason::InvalidName);
-        let others: Vec<DestId> =
+        let shared_refused: Vec<DestId> =
             (0u32..100).map(|n| table.refuse(b"x", &n.to_le_bytes(), Reason::Unknown)).collect();
-        assert!(others.iter().all(|id| *id == others[0]));
+        assert!(shared_refused.iter().all(|id| *id == shared_refused[0]));
         assert_eq!(table.refuse(b"s", b"a", Reason::Unknown), first);
-        assert_eq!(table.refuse(&[b'x'; 256], b"t", Reason::InvalidName), others[0]);
+        assert_eq!(table.refuse(&[b'x'; 256], b"t", Reason::InvalidName), shared_refused[0]);
         assert_eq!(table.refuse(b"s", b"b", Reason::Unknown), second);
         assert_eq!(table.all().count(), 3);
         assert_eq!(table.find(b"", b""), None, "the record of the others has no name");
@@ -410,9 +422,12 @@ mod tests {
     fn a_record_of_the_largest_size_fills_a_frame() {
         let mut table = table(1);
         let id = table.admit("stream", "topic").unwrap();
-        let most = table.at(id).most_record;
+        let max_destinations = table.at(id).most_record;
         let frame = |len| send_frame_len("stream", "topic", SendTo::Partition(7), len);
-        assert_eq!((frame(most), frame(most + 1)), (MAX_REQUEST, MAX_REQUEST + 1));
+        assert_eq!(
+            (frame(max_destinations), frame(max_destinations + 1)),
+            (MAX_REQUEST, MAX_REQUEST + 1)
+        );
     }
 
     #[test]

@@ -14,6 +14,9 @@ use std::time::Duration;
 
 use super::failure::Failure;
 use crate::batch::TopicName;
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::fanout_ensure::*;
 use crate::config::{Durability, TopicDefaults};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo, TopicOption};
@@ -32,7 +35,7 @@ pub struct TopicFacts {
 
 /// The settings for creating a topic.
 #[derive(Clone, Copy, Debug)]
-pub struct Recipe<'a> {
+pub struct TopicSpec<'a> {
     /// The topic's name.
     pub topic: &'a TopicName,
     /// The partition count and the options.
@@ -46,7 +49,7 @@ pub struct Recipe<'a> {
 /// The lookup state of one destination.
 #[derive(Clone, Debug, Default)]
 pub struct Ensure {
-    step: Step,
+    step: EnsureStep,
     /// When the creation began.
     making_since: Option<Millis>,
     /// The server refused to create the stream, but may still create the topic.
@@ -56,7 +59,7 @@ pub struct Ensure {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Step {
+enum EnsureStep {
     #[default]
     Look,
     Options,
@@ -85,33 +88,33 @@ pub enum Outcome {
 
 impl Ensure {
     /// The next request.
-    pub fn request(&mut self, now: Millis, recipe: &Recipe<'_>) -> Request {
-        self.request_with(now, recipe, None)
+    pub fn request(&mut self, now: Millis, spec: &TopicSpec<'_>) -> Request {
+        self.request_with(now, spec, None)
     }
 
     /// The same with an option that [`TopicDefaults`] lacks.
     pub(crate) fn request_with(
         &mut self,
         now: Millis,
-        recipe: &Recipe<'_>,
+        spec: &TopicSpec<'_>,
         segment_size: Option<u64>,
     ) -> Request {
-        let (stream, topic) = (recipe.topic.stream.clone(), recipe.topic.topic.clone());
-        if self.step == Step::Options && recipe.catalogue.is_some() {
-            self.step = Step::Stream;
+        let (stream, topic) = (spec.topic.stream.clone(), spec.topic.topic.clone());
+        if self.step == EnsureStep::Options && spec.catalogue.is_some() {
+            self.step = EnsureStep::Stream;
         }
         match self.step {
-            Step::Look | Step::LookAgain => Request::Topic { stream, topic },
-            Step::Options => Request::DescribeTopicOptions,
-            Step::Stream => {
+            EnsureStep::Look | EnsureStep::LookAgain => Request::Topic { stream, topic },
+            EnsureStep::Options => Request::DescribeTopicOptions,
+            EnsureStep::Stream => {
                 self.making_since.get_or_insert(now);
                 Request::CreateStream { stream }
             }
-            Step::Topic => {
+            EnsureStep::Topic => {
                 let none = BTreeSet::new();
-                let known = recipe.catalogue.unwrap_or(&none);
-                let partitions = recipe.defaults.partitions_count;
-                let options = topic_options_with(recipe.defaults, segment_size, known).0;
+                let known = spec.catalogue.unwrap_or(&none);
+                let partitions = spec.defaults.partitions_count;
+                let options = topic_options_with(spec.defaults, segment_size, known).0;
                 Request::CreateTopic { stream, topic, partitions, options }
             }
         }
@@ -119,7 +122,7 @@ impl Ensure {
 
     /// Whether the last request creates a stream, which the user may be denied without harm.
     pub(crate) fn creates_stream(&self) -> bool {
-        self.step == Step::Stream
+        self.step == EnsureStep::Stream
     }
 
     /// Whether the latest [`Outcome::Failed`] was for lack of a grant.
@@ -131,46 +134,53 @@ impl Ensure {
     pub fn answer(
         &mut self,
         now: Millis,
-        recipe: &Recipe<'_>,
+        spec: &TopicSpec<'_>,
         answer: Result<Reply, Failure>,
     ) -> Outcome {
         let step = self.step;
         match (step, answer) {
-            (Step::Look | Step::LookAgain, Ok(Reply::Topic(found))) => {
-                self.looked(now, recipe, found)
+            (EnsureStep::Look | EnsureStep::LookAgain, Ok(Reply::Topic(found))) => {
+                self.handle_lookup(now, spec, found)
             }
-            (Step::Options, Ok(Reply::Options(options))) => {
-                self.step = Step::Stream;
+            (EnsureStep::Options, Ok(Reply::Options(options))) => {
+                self.step = EnsureStep::Stream;
                 Outcome::Catalogue(options.into_iter().map(|option| option.key).collect())
             }
             // A server that does not support this request supports no relevant option.
-            (Step::Options, Err(Failure::Refused(code)))
+            (EnsureStep::Options, Err(Failure::Refused(code)))
                 if (ServerError { code }).is_unsupported() =>
             {
-                self.step = Step::Stream;
+                self.step = EnsureStep::Stream;
                 Outcome::Catalogue(BTreeSet::new())
             }
-            (Step::Stream, Ok(_)) => self.go(Step::Topic),
-            (Step::Topic, Ok(_)) => self.go(Step::LookAgain),
-            (Step::Stream | Step::Topic, Err(Failure::Refused(code))) => {
-                self.refused(recipe, step, ServerError { code })
+            (EnsureStep::Stream, Ok(_)) => self.go(EnsureStep::Topic),
+            (EnsureStep::Topic, Ok(_)) => self.go(EnsureStep::LookAgain),
+            (EnsureStep::Stream | EnsureStep::Topic, Err(Failure::Refused(code))) => {
+                self.refused(spec, step, ServerError { code })
             }
             (_, Ok(_)) => {
-                self.failed(recipe, &Failure::Malformed("unexpected reply type".to_owned()))
+                self.failed(spec, &Failure::Malformed("unexpected reply type".to_owned()))
             }
-            (_, Err(failure)) => self.failed(recipe, &failure),
+            (_, Err(failure)) => self.failed(spec, &failure),
         }
     }
 
-    fn looked(&mut self, now: Millis, recipe: &Recipe<'_>, found: Option<TopicInfo>) -> Outcome {
+    fn handle_lookup(
+        &mut self,
+        now: Millis,
+        spec: &TopicSpec<'_>,
+        found: Option<TopicInfo>,
+    ) -> Outcome {
         let Some(info) = found.filter(|info| info.partitions_count > 0) else {
-            let missing = format!("topic {} does not exist", recipe.topic);
+            let missing = format!("topic {} does not exist", spec.topic);
             return match self.step {
-                Step::LookAgain => self.fail(format!("{missing} right after it was made"), true),
-                _ if !recipe.auto_create => {
+                EnsureStep::LookAgain => {
+                    self.fail(format!("{missing} right after it was made"), true)
+                }
+                _ if !spec.auto_create => {
                     self.fail(format!("{missing}, and auto_create = false"), true)
                 }
-                _ => self.go(Step::Options),
+                _ => self.go(EnsureStep::Options),
             };
         };
         let took = self.making_since.take().map(|since| now.since(since));
@@ -180,41 +190,45 @@ impl Ensure {
         Outcome::Ready(TopicFacts { partitions, created_at, not_durable }, took)
     }
 
-    fn refused(&mut self, recipe: &Recipe<'_>, step: Step, error: ServerError) -> Outcome {
+    fn refused(&mut self, spec: &TopicSpec<'_>, step: EnsureStep, error: ServerError) -> Outcome {
         if error.is_exists() || error.is_already_applied() {
-            return self.go(if step == Step::Stream { Step::Topic } else { Step::LookAgain });
+            return self.go(if step == EnsureStep::Stream {
+                EnsureStep::Topic
+            } else {
+                EnsureStep::LookAgain
+            });
         }
         // The stream may already exist, and the user may be allowed to create topics in it.
-        if step == Step::Stream && error.is_unauthorized() {
+        if step == EnsureStep::Stream && error.is_unauthorized() {
             self.is_stream_denied = true;
-            return self.go(Step::Topic);
+            return self.go(EnsureStep::Topic);
         }
         let lacks_stream = self.is_stream_denied && error.is_not_found();
-        self.step = if lacks_stream { Step::Stream } else { step };
+        self.step = if lacks_stream { EnsureStep::Stream } else { step };
         let code = if lacks_stream { ServerError::UNAUTHORIZED } else { error.code };
-        self.failed(recipe, &Failure::Refused(code))
+        self.failed(spec, &Failure::Refused(code))
     }
 
-    fn failed(&mut self, recipe: &Recipe<'_>, failure: &Failure) -> Outcome {
+    fn failed(&mut self, spec: &TopicSpec<'_>, failure: &Failure) -> Outcome {
         let (what, right) = match self.step {
-            Step::Look | Step::LookAgain => ("looking up", Right::ReadTopic),
-            Step::Options => ("asking for the options of", Right::ReadTopic),
-            Step::Stream => ("making the stream of", Right::CreateStream),
-            Step::Topic => ("making", Right::CreateTopic),
+            EnsureStep::Look | EnsureStep::LookAgain => ("looking up", Right::ReadTopic),
+            EnsureStep::Options => ("asking for the options of", Right::ReadTopic),
+            EnsureStep::Stream => ("making the stream of", Right::CreateStream),
+            EnsureStep::Topic => ("making", Right::CreateTopic),
         };
-        let why = failure.describe(right, recipe.topic);
-        let outcome = self.fail(format!("{what} {}: {why}", recipe.topic), failure.counts());
+        let why = failure.describe(right, spec.topic);
+        let outcome = self.fail(format!("{what} {}: {why}", spec.topic), failure.counts());
         self.was_denied = failure.is_denied();
         outcome
     }
 
     fn fail(&mut self, why: String, counts: bool) -> Outcome {
-        self.step = Step::Look;
+        self.step = EnsureStep::Look;
         (self.is_stream_denied, self.was_denied) = (false, false);
         Outcome::Failed { why, counts }
     }
 
-    fn go(&mut self, step: Step) -> Outcome {
+    fn go(&mut self, step: EnsureStep) -> Outcome {
         self.step = step;
         Outcome::Next
     }
@@ -350,17 +364,17 @@ mod tests {
         fn step(&mut self, answer: Result<Reply, Failure>) -> Outcome {
             let (topic, defaults) = (TopicName::new("commerce", "orders"), defaults());
             let catalogue = self.catalogue.clone();
-            let recipe = Recipe {
+            let spec = TopicSpec {
                 topic: &topic,
                 defaults: &defaults,
                 auto_create: self.auto_create,
                 catalogue: catalogue.as_ref(),
             };
             self.now = self.now + Duration::from_millis(10);
-            let request = self.ensure.request(self.now, &recipe);
+            let request = self.ensure.request(self.now, &spec);
             let words = format!("{request:?}");
             self.asked.push(words.split([' ', '{']).next().unwrap_or_default().to_owned());
-            let outcome = self.ensure.answer(self.now, &recipe, answer);
+            let outcome = self.ensure.answer(self.now, &spec, answer);
             if let Outcome::Catalogue(known) = &outcome {
                 self.catalogue = Some(known.clone());
             }

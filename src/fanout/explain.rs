@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use self::payload::SampleMessage;
+use self::payload::ExplainedMessage;
 use super::admission::{Disposition, Reason, disposition};
 use super::destinations::Destinations;
 use super::naming::{Named, of_boolean};
 use super::partition::PartitionRequest;
 use super::route::{BoundRoute, Columns, Routed, Router};
-use super::transform::{Outcome, Prepared, Scratch, UNREADABLE, field_text};
-use super::writer::Message as _;
+use super::transform::{
+    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE, field_text,
+};
+use super::writer::SourceMessage as _;
 use crate::batch::TopicName;
 #[doc(hidden, no_inline)]
 #[deprecated]
@@ -72,7 +74,7 @@ pub(crate) fn explain_sample(
     let bound = router.bind(&mut known, schema, name, &columns).map_err(|why| why.to_string())?;
     let bound = bound.with_conversions(|at| members[names[at]].is_boolean().then_some(of_boolean));
     let headers = payload::encode_headers(&sample.headers);
-    let message = SampleMessage { columns: &texts, payload: "", headers: &headers };
+    let message = ExplainedMessage { columns: &texts, payload: "", headers: &headers };
     let values = Named::new(&bound, message);
     let partitions = routing.topic_defaults.partitions_count;
     let is_outside = bound.wish(&values).partition(partitions, 0) >= partitions;
@@ -88,13 +90,14 @@ pub(crate) fn explain_sample(
     );
     why.extend(rows.and_then(|rows| payload::not_json(rows, &members)));
     let payload = payload_of(plan, rows, sample, &stripped)?;
-    let message = SampleMessage { payload: payload.as_deref().unwrap_or_default(), ..message };
+    let message = ExplainedMessage { payload: payload.as_deref().unwrap_or_default(), ..message };
     let is_captured = ignored.is_none();
     let mut trial = Trial { plan, sample, router, known, bound: &bound, stripped, is_captured };
-    let (mut scratch, mut explained) = (Scratch::default(), Vec::new());
-    let step = |it: &Transform, outcome: Outcome<'_>| payload::describe(plan, it, outcome);
-    let Ok(mut prepared) =
-        Prepared::new(&bound, message, &mut scratch, |it, outcome| why.push(step(it, outcome)));
+    let (mut scratch, mut explained) = (TransformBuffers::default(), Vec::new());
+    let step = |it: &Transform, outcome: TransformOutcome<'_>| payload::describe(plan, it, outcome);
+    let Ok(mut prepared) = TransformedMessage::new(&bound, message, &mut scratch, |it, outcome| {
+        why.push(step(it, outcome))
+    });
     loop {
         let (explanation, shown) = trial.explain(&mut prepared, &values, std::mem::take(&mut why));
         explained.push((explanation, shown.filter(|_| payload.is_some())));
@@ -119,14 +122,14 @@ impl Trial<'_> {
     /// `row` has the columns of the sample, and `why` the steps so far.
     fn explain(
         &mut self,
-        message: &mut Prepared<'_, SampleMessage<'_>>,
+        message: &mut TransformedMessage<'_, ExplainedMessage<'_>>,
         row: &impl Columns,
         mut why: Vec<String>,
     ) -> Explained {
         let (plan, routing, route) = (self.plan, &self.plan.routing, message.route);
         let partitions = routing.topic_defaults.partitions_count;
         let (mut to, mut id, mut payload) = (None, None, None);
-        let (verdict, reason) = if message.is_nothing() {
+        let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
         } else if message.decisions.refused.is_some() {
             (refusal(routing, Reason::TooLarge), Some(UNREADABLE))

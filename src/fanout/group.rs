@@ -14,29 +14,30 @@ use super::partition::PartitionRequest;
 use super::route::KeyChoice;
 use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 
-/// The maximum number of spare buffers.
-const MOST_SPARE: usize = 32;
+/// The most spare buffers that are kept for reuse.
+const MAX_SPARE_BUFFERS: usize = 32;
 /// The initial capacity of a record, enough for a few rows. It is not a power of two, or the
 /// records of hundreds of destinations would map to the same CPU cache sets and evict each other.
-const FIRST_ROOM: usize = 3 << 10;
-/// A record in a buffer of this many times its size is copied out of it.
-const LOOSE: usize = 4;
+const MIN_CAPACITY: usize = 3 << 10;
+/// If a finished record's buffer is more than this many times its size, the record is copied into a
+/// smaller buffer.
+const MAX_SLACK_FACTOR: usize = 4;
 
-/// The messages of one batch for one destination, in order.
+/// The messages of one batch for one destination partition, in order.
 #[derive(Debug)]
 pub struct Group {
-    /// The destination.
+    /// The destination's entry in the destination table.
     pub dest: DestId,
-    /// Which partition.
+    /// The partition that the messages go to.
     pub target: Target,
-    /// The messages.
+    /// The messages, or a blocker that stands for one.
     pub content: Content,
 }
 
 /// Which partition a group is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// A known partition.
+    /// All messages go to the partition with this id.
     Partition(u32),
     /// A request for each message, resolved once the topic's partitions are known.
     Later(Vec<PartitionRequest>),
@@ -45,66 +46,67 @@ pub enum Target {
 /// What a group holds.
 #[derive(Debug)]
 pub enum Content {
-    /// Messages.
+    /// The messages, as the Iggy record that will be sent.
     Batch(BatchBuilder),
-    /// A blocker: it stands for a message that cannot be sent, and holds up its partition.
+    /// A blocker, which stands for a message that cannot be sent. Later messages of its partition
+    /// wait behind it.
     Stone(Reason),
 }
 
 /// A message's destination and header fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Label {
-    /// The destination.
+    /// The destination's entry in the destination table.
     pub dest: DestId,
-    /// Which partition.
+    /// The partition that the message goes to.
     pub choice: KeyChoice,
-    /// Message id.
+    /// The Iggy message id.
     pub id: u128,
-    /// Origin timestamp, µs since the Unix epoch.
+    /// The message's origin time, in microseconds since the Unix epoch.
     pub origin_us: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Slot {
+enum PartitionChoice {
     Partition(u32),
     Later,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenRecord {
     dest: DestId,
-    slot: Slot,
+    partition_choice: PartitionChoice,
     batch: BatchBuilder,
     requests: Vec<PartitionRequest>,
 }
 
-/// Hints from a destination's last record for its next one.
+/// What is remembered of a destination's last record, to find or allocate its next one quickly.
 #[derive(Clone, Copy, Debug, Default)]
-struct Hint {
-    /// The record's index among the open ones. It is tried, and verified, before the index map,
-    /// because rows usually alternate among a few destinations.
+struct RecordHint {
+    /// The record's index in `Groups::open`. Checking it is faster than the hash map, and usually
+    /// succeeds because rows alternate among a few destinations.
     at: usize,
-    /// The record's size.
+    /// The record's size in bytes, which predicts the size of the next one.
     bytes: usize,
 }
 
 /// The groups of the batch that is being filled.
 #[derive(Debug)]
 pub struct Groups {
-    open: Vec<Open>,
-    index: HashMap<(DestId, Slot), usize>,
-    /// By destination.
-    hints: Vec<Hint>,
-    /// The capacity preallocated for this batch's records, based on their hints.
-    foreseen: usize,
-    /// The index of the record that took the last message.
+    open: Vec<OpenRecord>,
+    index: HashMap<(DestId, PartitionChoice), usize>,
+    /// The hint of each destination, indexed by [`DestId::index`].
+    hints: Vec<RecordHint>,
+    /// The bytes that were allocated in advance for this batch's records, according to the hints.
+    preallocated_bytes: usize,
+    /// The index in `open` of the record that took the last message.
     current: usize,
-    /// Closed early, in order.
+    /// The groups that were closed before the end of the batch, in order.
     closed: Vec<Group>,
     bytes: usize,
     messages: u64,
-    most_bytes: usize,
-    /// Rows of different destinations keep their order (`max_concurrent_destinations = 1`).
+    max_batch_bytes: usize,
+    /// Whether rows keep their order across destinations (`max_concurrent_destinations = 1`).
     ordered: bool,
     /// Spare buffers, sorted by size.
     spare: Vec<Vec<u8>>,
@@ -112,25 +114,27 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// A batch is full at `most_bytes`.
-    pub fn new(most_bytes: usize, ordered: bool) -> Groups {
+    /// Creates an empty batch that is full at `max_batch_bytes`. If `ordered`, rows keep their
+    /// order across destinations.
+    pub fn new(max_batch_bytes: usize, ordered: bool) -> Groups {
         Groups {
             open: Vec::new(),
             index: HashMap::new(),
             hints: Vec::new(),
-            foreseen: 0,
+            preallocated_bytes: 0,
             current: 0,
             closed: Vec::new(),
             bytes: 0,
             messages: 0,
-            most_bytes,
+            max_batch_bytes,
             ordered,
             spare: Vec::new(),
             spare_bytes: 0,
         }
     }
 
-    /// Adds a message. `most_record` is the largest record that fits a frame of its destination.
+    /// Adds a message to the record for its destination and partition. `most_record` is the size of
+    /// the largest record that fits a frame for that destination.
     #[inline(always)] // where the row goes is not packed, moved and taken apart again
     pub fn add<E>(
         &mut self,
@@ -140,19 +144,25 @@ impl Groups {
     ) -> Result<(), LeftOut<E>> {
         let Label { dest, choice, id, origin_us } = label;
         match self.hints.get(dest.index()) {
-            Some(hint) if self.is_at(hint.at, dest, slot(choice)) => self.current = hint.at,
-            _ => self.turn_to(dest, slot(choice)),
+            Some(hint) if self.is_record_for(hint.at, dest, choice_of(choice)) => {
+                self.current = hint.at
+            }
+            _ => self.switch_to_record(dest, choice_of(choice)),
         }
         let mut open = &mut self.open[self.current];
-        // A group is later split by partition, which would reorder rows of different requests.
-        let parts = |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
+        // In ordered mode, a row with another partition request needs a new group. The group is
+        // split by partition later, which would reorder its rows.
+        let needs_new_group =
+            |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
         let is_later = matches!(choice, KeyChoice::Later(_));
-        if !open.batch.takes(origin_us) || is_later && open.requests.last().is_some_and(parts) {
+        if !open.batch.takes(origin_us)
+            || is_later && open.requests.last().is_some_and(needs_new_group)
+        {
             open = self.close_current();
         }
         open.batch.add(id, origin_us, most_record, body)?;
         if open.batch.record_len() > most_record {
-            open = self.overflow();
+            open = self.move_last_to_new_record();
         }
         if let KeyChoice::Later(request) = choice {
             open.requests.push(request);
@@ -164,7 +174,7 @@ impl Groups {
 
     /// Moves the last message into a new record, because it made the current one too long.
     #[cold]
-    fn overflow(&mut self) -> &mut Open {
+    fn move_last_to_new_record(&mut self) -> &mut OpenRecord {
         let last = self.open[self.current].batch.take_last();
         let open = self.close_current();
         open.batch = last;
@@ -173,20 +183,20 @@ impl Groups {
 
     /// Adds a blocker in place of a message that cannot be sent.
     pub fn stone(&mut self, dest: DestId, choice: KeyChoice, reason: Reason) {
-        let slot = slot(choice);
-        self.turn_to(dest, slot);
+        let partition_choice = choice_of(choice);
+        self.switch_to_record(dest, partition_choice);
         self.close_current();
         let requests = match choice {
             KeyChoice::Later(request) => vec![request],
             KeyChoice::Partition(_) => Vec::new(),
         };
-        let target = target(slot, requests);
+        let target = target(partition_choice, requests);
         self.closed.push(Group { dest, target, content: Content::Stone(reason) });
         self.messages += 1;
     }
 
-    /// Closes every record of this destination. Later rows are partitioned by new metadata and must
-    /// follow these records.
+    /// Closes every open record of this destination. Call it when the topic's partition count
+    /// changes, so that rows partitioned by the new count follow the earlier ones.
     pub fn split(&mut self, dest: DestId) {
         let current = self.current;
         for at in 0..self.open.len() {
@@ -213,12 +223,12 @@ impl Groups {
         self.messages == 0
     }
 
-    /// The size of the batch.
+    /// The size of the batch's messages, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Bytes its buffers take, spare ones included.
+    /// The bytes that the batch's buffers occupy, including the spare ones.
     pub fn room(&self) -> usize {
         let open: usize = self.open.iter().map(|open| open.batch.capacity()).sum();
         open + self.spare_bytes
@@ -226,34 +236,38 @@ impl Groups {
 
     /// Whether the batch is full.
     pub fn is_full(&self) -> bool {
-        self.bytes >= self.most_bytes
+        self.bytes >= self.max_batch_bytes
     }
 
-    /// The groups, in an order that keeps each destination partition's; begins the next batch.
+    /// Closes the batch and begins the next. Returns its groups, with those of each destination
+    /// partition in the order of their rows.
     pub fn close(&mut self) -> Vec<Group> {
         let mut groups = std::mem::take(&mut self.closed);
         groups.reserve(self.open.len());
         let next = Vec::with_capacity(self.open.len());
         for open in std::mem::replace(&mut self.open, next) {
-            groups.extend(self.finished(open));
+            groups.extend(self.finish_record(open));
         }
         self.index.clear();
-        (self.current, self.bytes, self.messages, self.foreseen) = (0, 0, 0, 0);
+        self.current = 0;
+        self.bytes = 0;
+        self.messages = 0;
+        self.preallocated_bytes = 0;
         groups
     }
 
-    /// Keeps a buffer for reuse. The spare buffers total at most the capacity that a batch can
-    /// reach by doubling, and the smallest are evicted.
+    /// Keeps a buffer for reuse. The spare buffers may total twice the size of a full batch; beyond
+    /// that, the smallest are freed.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        let most = 2 * self.most_bytes.max(FIRST_ROOM);
+        let most = 2 * self.max_batch_bytes.max(MIN_CAPACITY);
         let bytes = buffer.capacity();
-        if !(FIRST_ROOM..=most).contains(&bytes) {
+        if !(MIN_CAPACITY..=most).contains(&bytes) {
             return;
         }
         let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
         self.spare.insert(at, buffer);
         self.spare_bytes += bytes;
-        while self.spare_bytes > most || self.spare.len() > MOST_SPARE {
+        while self.spare_bytes > most || self.spare.len() > MAX_SPARE_BUFFERS {
             self.spare_bytes -= self.spare.remove(0).capacity();
         }
     }
@@ -264,98 +278,101 @@ impl Groups {
         self.spare_bytes = 0;
     }
 
-    fn is_at(&self, at: usize, dest: DestId, slot: Slot) -> bool {
-        self.open.get(at).is_some_and(|open| open.dest == dest && open.slot == slot)
+    fn is_record_for(&self, at: usize, dest: DestId, partition_choice: PartitionChoice) -> bool {
+        self.open
+            .get(at)
+            .is_some_and(|open| open.dest == dest && open.partition_choice == partition_choice)
     }
 
-    fn turn_to(&mut self, dest: DestId, slot: Slot) {
+    fn switch_to_record(&mut self, dest: DestId, partition_choice: PartitionChoice) {
         if self.ordered && !self.open.is_empty() {
             self.close_current();
             let open = self.open.remove(self.current);
             self.index.clear();
             self.recycle(open.batch.into_buffer());
         }
-        if let Some(index) = self.index.get(&(dest, slot)) {
+        if let Some(index) = self.index.get(&(dest, partition_choice)) {
             self.current = *index;
         } else {
-            let batch = self.empty(dest);
+            let batch = self.new_record(dest);
             self.current = self.open.len();
-            self.index.insert((dest, slot), self.current);
-            self.open.push(Open { dest, slot, batch, requests: Vec::new() });
+            self.index.insert((dest, partition_choice), self.current);
+            self.open.push(OpenRecord { dest, partition_choice, batch, requests: Vec::new() });
         }
         self.hint(dest).at = self.current;
     }
 
     /// Closes the current record and begins another for the same destination.
     #[cold]
-    fn close_current(&mut self) -> &mut Open {
-        let fresh = self.empty(self.open[self.current].dest);
+    fn close_current(&mut self) -> &mut OpenRecord {
+        let fresh = self.new_record(self.open[self.current].dest);
         let open = &mut self.open[self.current];
-        let full = Open {
+        let full = OpenRecord {
             dest: open.dest,
-            slot: open.slot,
+            partition_choice: open.partition_choice,
             batch: std::mem::replace(&mut open.batch, fresh),
             requests: std::mem::take(&mut open.requests),
         };
-        let group = self.finished(full);
+        let group = self.finish_record(full);
         self.closed.extend(group);
         &mut self.open[self.current]
     }
 
-    fn hint(&mut self, dest: DestId) -> &mut Hint {
+    fn hint(&mut self, dest: DestId) -> &mut RecordHint {
         if self.hints.len() <= dest.index() {
-            self.hints.resize(dest.index() + 1, Hint::default());
+            self.hints.resize(dest.index() + 1, RecordHint::default());
         }
         &mut self.hints[dest.index()]
     }
 
-    /// An empty record with the capacity of the destination's last one, up to a batch's worth in
-    /// total. A growing record would be copied repeatedly and would fragment memory.
-    fn empty(&mut self, dest: DestId) -> BatchBuilder {
+    /// Allocates an empty record with the capacity that the destination's last one needed, up to
+    /// twice a full batch for all records. A record that had to grow would be copied repeatedly and
+    /// would fragment memory.
+    fn new_record(&mut self, dest: DestId) -> BatchBuilder {
         let mut bytes = self.hint(dest).bytes;
-        if self.foreseen + bytes > 2 * self.most_bytes {
+        if self.preallocated_bytes + bytes > 2 * self.max_batch_bytes {
             bytes = 0;
         }
-        self.foreseen += bytes;
+        self.preallocated_bytes += bytes;
         let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
         let room = if at < self.spare.len() {
             let room = self.spare.remove(at);
             self.spare_bytes -= room.capacity();
             room
         } else {
-            Vec::with_capacity((bytes + bytes / 4).max(FIRST_ROOM))
+            Vec::with_capacity((bytes + bytes / 4).max(MIN_CAPACITY))
         };
         BatchBuilder::in_buffer(room)
     }
 
-    fn finished(&mut self, open: Open) -> Option<Group> {
+    fn finish_record(&mut self, open: OpenRecord) -> Option<Group> {
         if open.batch.is_empty() {
             self.recycle(open.batch.into_buffer());
             return None;
         }
         let mut batch = open.batch;
         self.hint(open.dest).bytes = batch.record_len();
-        if batch.capacity() / LOOSE > batch.record_len() {
+        if batch.capacity() / MAX_SLACK_FACTOR > batch.record_len() {
             let (exact, old) = batch.compact();
             batch = exact;
             self.recycle(old);
         }
-        let target = target(open.slot, open.requests);
+        let target = target(open.partition_choice, open.requests);
         Some(Group { dest: open.dest, target, content: Content::Batch(batch) })
     }
 }
 
-fn slot(choice: KeyChoice) -> Slot {
+fn choice_of(choice: KeyChoice) -> PartitionChoice {
     match choice {
-        KeyChoice::Partition(partition) => Slot::Partition(partition),
-        KeyChoice::Later(_) => Slot::Later,
+        KeyChoice::Partition(partition) => PartitionChoice::Partition(partition),
+        KeyChoice::Later(_) => PartitionChoice::Later,
     }
 }
 
-fn target(slot: Slot, requests: Vec<PartitionRequest>) -> Target {
-    match slot {
-        Slot::Partition(partition) => Target::Partition(partition),
-        Slot::Later => Target::Later(requests),
+fn target(partition_choice: PartitionChoice, requests: Vec<PartitionRequest>) -> Target {
+    match partition_choice {
+        PartitionChoice::Partition(partition) => Target::Partition(partition),
+        PartitionChoice::Later => Target::Later(requests),
     }
 }
 

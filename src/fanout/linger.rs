@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The longest linger while sends are outstanding.
+/// The longest time that a batch stays open while earlier sends are outstanding.
 pub const LINGER: Duration = Duration::from_millis(4);
-/// The longest linger at a high row rate, because each batch costs a send per destination and a
-/// save.
+/// The longest time that a batch stays open at a high row rate. It is longer than [`LINGER`]
+/// because each batch costs one send per destination and one save.
 pub const LINGER_THICK: Duration = Duration::from_millis(10);
-/// The longest linger of the last batch that may be in flight. Closing it stops reading, so with a
-/// long round trip a few rows would take the place of a full batch.
+/// The longest time that a batch stays open if it would fill the send window. A full window stops
+/// reading, so on a long round trip a batch of a few rows would take the place of a full one.
 pub const LINGER_LAST: Duration = Duration::from_secs(1);
-/// The bytes of records per millisecond that count as a high rate.
+/// The rate, in bytes of records per millisecond, from which the row rate counts as high.
 pub const THICK: usize = 8 * 1024;
-/// The high rate ends after this long without rows.
+/// A high row rate counts as over if the next batch opens later than this after the previous one
+/// closed.
 pub const FOLLOWS: Duration = Duration::from_millis(4);
 
 /// The state of the batch under construction.
@@ -26,11 +27,11 @@ pub const FOLLOWS: Duration = Duration::from_millis(4);
 pub struct Open {
     /// Whether the batch has rows. Without any, it only moves the position.
     pub has_messages: bool,
-    /// Sends of earlier batches are out.
+    /// Whether sends of earlier batches are outstanding.
     pub is_busy: bool,
     /// Whether sending this batch reaches the limit of batches in flight.
     pub is_last: bool,
-    /// Extra linger time for a source that is lagging, to wait for further reads.
+    /// Extra linger time that a lagging source asks for, so that its next reads join this batch.
     pub patience: Duration,
 }
 
@@ -43,22 +44,23 @@ impl Open {
     }
 }
 
-/// Watches the batches of one feed.
+/// Decides when each batch of one feed is closed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linger {
-    /// Since when the batch has been open.
+    /// When the current batch was opened.
     opened_at: Option<Millis>,
     closed_at: Millis,
     /// Whether the last batch was filled at the high rate.
-    thick: bool,
+    is_high_rate: bool,
 }
 
 impl Linger {
-    /// When to close the batch; `None` means now. An ack or a full batch may close it sooner.
+    /// The time at which to close the batch, or `None` to close it now. The caller may close it
+    /// sooner, when it is full or an ack arrives.
     pub fn until(&mut self, now: Millis, open: Open) -> Option<Millis> {
         let opened_at = *self.opened_at.get_or_insert(now);
-        let follows = self.thick && opened_at.since(self.closed_at) <= FOLLOWS;
-        let linger = match (follows, open.is_busy || !open.has_messages) {
+        let continues_high_rate = self.is_high_rate && opened_at.since(self.closed_at) <= FOLLOWS;
+        let linger = match (continues_high_rate, open.is_busy || !open.has_messages) {
             _ if open.is_last => LINGER_LAST,
             _ if !open.patience.is_zero() => LINGER_THICK + open.patience,
             (true, _) => LINGER_THICK,
@@ -68,12 +70,13 @@ impl Linger {
         Some(opened_at + linger).filter(|until| now < *until)
     }
 
-    /// Records that the batch was closed with `bytes`.
+    /// Records that a batch of `bytes` was closed, and updates the estimate of the row rate.
     pub fn closed(&mut self, now: Millis, bytes: usize) {
         let millis = now.since(self.closed_at).as_millis().max(1);
         let rate = u128::try_from(bytes).unwrap_or(u128::MAX) / millis;
-        self.thick = rate >= THICK as u128;
-        (self.opened_at, self.closed_at) = (None, now);
+        self.is_high_rate = rate >= THICK as u128;
+        self.opened_at = None;
+        self.closed_at = now;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The columns that route a row, and the names of streams and topics that their values give.
 //!
-//! The text of most types is the name. For the others the source supplies a [`Conversion`], and the
-//! router reads the name at a position beyond the row's columns, which only [`Named`] serves. The
-//! column itself keeps its text, so a partition key in the same column keeps its partition.
+//! The text of most types is the name. For the others the source supplies a [`NameConversion`], and
+//! the router reads the name at a position beyond the row's columns, which only [`Named`] serves.
+//! The column itself keeps its text, so a partition key in the same column keeps its partition.
 
 use super::route::{BoundRoute, Columns};
 
@@ -12,14 +12,14 @@ const CONVERTED: [usize; 2] = [usize::MAX - 1, usize::MAX];
 const MAX_SHOWN_CHARS: usize = 64;
 
 /// Turns a value's text into a name. `None`: the value counts as NULL.
-pub(crate) type Conversion = fn(&[u8]) -> Option<Vec<u8>>;
+pub(crate) type NameConversion = fn(&[u8]) -> Option<Vec<u8>>;
 
 /// A column that routing reads.
 #[derive(Clone, Debug)]
 pub(super) struct RoutingColumn {
     index: usize,
     name: String,
-    conversion: Option<Conversion>,
+    conversion: Option<NameConversion>,
 }
 
 impl RoutingColumn {
@@ -38,7 +38,7 @@ pub(super) struct RoutingColumns {
 }
 
 impl RoutingColumns {
-    pub fn set_conversions(&mut self, conversion_at: impl Fn(usize) -> Option<Conversion>) {
+    pub fn set_conversions(&mut self, conversion_at: impl Fn(usize) -> Option<NameConversion>) {
         for column in self.names.iter_mut().flatten() {
             column.conversion = conversion_at(column.index);
         }
@@ -135,7 +135,7 @@ impl<R: Columns> Columns for Named<R> {
     }
 }
 
-/// The [`Conversion`] of a boolean, which Postgres sends as `t` or `f`.
+/// The [`NameConversion`] of a boolean, which Postgres sends as `t` or `f`.
 pub(crate) fn of_boolean(text: &[u8]) -> Option<Vec<u8>> {
     Some(match text {
         b"t" => b"true".to_vec(),

@@ -18,15 +18,15 @@ use twox_hash::XxHash32;
 pub use crate::compat::paths::fanout_partition::*;
 use crate::config::KeyEncoding;
 
-/// A partition number that no topic has. Its queue is never sent.
+/// A partition id that no topic has. Messages that are queued for it are never sent.
 pub const NOWHERE: u32 = u32::MAX;
-/// Most partitions a topic can have.
+/// The most partitions that an Iggy topic can have.
 pub const MOST_PARTITIONS: u32 = 1000;
 
 /// The partition that a row requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionRequest {
-    /// Any partition.
+    /// The row has no key, so any partition will do.
     Balanced,
     /// The partition that this hash maps to.
     Hash(u32),
@@ -35,8 +35,9 @@ pub enum PartitionRequest {
 }
 
 impl PartitionRequest {
-    /// The partition among `count`, given the destination's round-robin `turn`. An id is returned
-    /// as it is, even if it is out of range.
+    /// The requested partition in a topic of `count` partitions. `turn` is the destination's
+    /// round-robin counter, for rows without a key. An id is returned as it is, even if it is out
+    /// of range.
     pub(crate) fn partition(self, count: u32, turn: u32) -> u32 {
         match self {
             PartitionRequest::Balanced => among(turn, count),
@@ -46,27 +47,27 @@ impl PartitionRequest {
     }
 }
 
-/// The server's hash of a key.
+/// Hashes a partition key as the Iggy server does.
 pub fn hash(key: &[u8]) -> u32 {
     XxHash32::oneshot(0, key)
 }
 
-/// The partition request of a key column's text.
+/// Converts the text of a key column into a partition request.
 pub fn wish(encoding: KeyEncoding, text: &[u8]) -> PartitionRequest {
     match encoding {
         KeyEncoding::Bytes => PartitionRequest::Hash(hash(text)),
-        KeyEncoding::KeyU32 => match whole(text) {
+        KeyEncoding::KeyU32 => match parse_decimal(text) {
             Some(number) => PartitionRequest::Hash(hash(&number.to_le_bytes())),
             None => PartitionRequest::Id(NOWHERE),
         },
         KeyEncoding::PartitionId => {
-            let id = whole(text).filter(|id| *id < MOST_PARTITIONS);
+            let id = parse_decimal(text).filter(|id| *id < MOST_PARTITIONS);
             PartitionRequest::Id(id.unwrap_or(NOWHERE))
         }
     }
 }
 
-/// The partition request of a row with these key column texts; `None` is NULL.
+/// Converts the texts of a row's key columns into a partition request. `None` stands for NULL.
 pub fn identity<'a>(
     columns: usize,
     mut texts: impl Iterator<Item = Option<&'a [u8]>>,
@@ -86,13 +87,13 @@ pub fn identity<'a>(
     PartitionRequest::Hash(hasher.finish_32())
 }
 
-/// The partition of a hash among `count` of them; 0 for a topic that has none.
+/// Maps a hash to one of `count` partitions. It returns 0 if `count` is 0.
 pub fn among(hash: u32, count: u32) -> u32 {
     if count > 1 { hash % count } else { 0 }
 }
 
-/// Decimal digits as a number.
-fn whole(text: &[u8]) -> Option<u32> {
+/// Parses decimal digits, without a sign. Returns `None` for other text and on overflow.
+fn parse_decimal(text: &[u8]) -> Option<u32> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return None;
     }

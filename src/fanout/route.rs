@@ -1,21 +1,17 @@
 //! Routes a row to its destination. The part that depends only on the table is computed once per
 //! relation version ([`Router::bind`]). A row then costs two column reads and one lookup in the
-//! destination table, whose record caches the admission verdict.
+//! destination table, whose entry caches the result of admission.
 //!
 //! `by_table` takes precedence over the columns. A NULL or missing column selects the default
 //! stream or topic. If no rule applies, `on_missing_destination` decides.
 
-mod key;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(super) use self::key::CHOSEN_KEY;
-use self::key::Key;
 use super::admission::{Disposition, Reason, disposition, judge};
-use super::dead_letter::Origin;
+use super::dead_letter::RouteOrigin;
 use super::destinations::{DestId, Destinations, Standing};
-use super::naming::{Conversion, Named, RoutingColumn, RoutingColumns, Stripped};
+use super::naming::{NameConversion, Named, RoutingColumn, RoutingColumns, Stripped};
 use super::partition::{self, PartitionRequest};
 use super::transform::Transforms;
 use crate::batch::TopicName;
@@ -34,26 +30,28 @@ pub trait Columns {
     }
 }
 
-/// The routing, resolved for one relation version.
+/// The routing rules as they apply to one version of a table, with column names resolved to
+/// positions.
 #[derive(Clone, Debug)]
 pub struct BoundRoute {
-    place: Place,
-    /// The destination of every row, unless it comes from the row's columns.
-    meant: Option<TopicName>,
-    key: Key,
+    rule: DestinationRule,
+    /// The destination of every row, or `None` if each row names its own in its columns.
+    fixed_destination: Option<TopicName>,
+    key: PartitionKeyRule,
     stripped: Vec<usize>,
     pub(super) columns: RoutingColumns,
-    pub(super) origin: Option<Arc<Origin>>,
+    pub(super) origin: Option<Arc<RouteOrigin>>,
 }
 
 impl BoundRoute {
-    /// Positions of the columns that stay out of the payload, ascending, if the row has a value in
-    /// each and goes to the destination that they name.
+    /// The positions of the routing columns that `strip` removes from the payload, in ascending
+    /// order. They are removed only if the row has a value in each and goes to the destination that
+    /// they name.
     pub fn stripped(&self) -> &[usize] {
         &self.stripped
     }
 
-    /// Those of them that have a value in this row.
+    /// Those of the [`BoundRoute::stripped`] columns that have a value in this row.
     #[inline]
     pub(super) fn stripped_of(&self, row: &Named<impl Columns>) -> Stripped {
         if self.stripped.is_empty() { Stripped::default() } else { self.columns.carried(row) }
@@ -64,18 +62,19 @@ impl BoundRoute {
         self.columns.all()
     }
 
-    /// The same route for a relation in which the text of some columns is not their name.
+    /// Sets how the text of a routing column is turned into a stream or topic name, for column
+    /// types whose text cannot be used as it is.
     pub(crate) fn with_conversions(
         mut self,
-        conversion_at: impl Fn(usize) -> Option<Conversion>,
+        conversion_at: impl Fn(usize) -> Option<NameConversion>,
     ) -> BoundRoute {
         self.columns.set_conversions(conversion_at);
         let columns = self.columns.clone();
-        let route = match &mut self.place {
-            Place::Transformed(untransformed, _) => untransformed,
+        let route = match &mut self.rule {
+            DestinationRule::Transformed(untransformed, _) => untransformed,
             _ => &mut self,
         };
-        if let Place::Columns { stream, topic } = &mut route.place {
+        if let DestinationRule::Columns { stream, topic } = &mut route.rule {
             [*stream, *topic] = columns.name_positions();
         }
         route.columns = columns;
@@ -85,41 +84,51 @@ impl BoundRoute {
     /// The source's transforms, and the route of a message for which they choose none.
     #[inline]
     pub(super) fn transforms(&self) -> Option<(&BoundRoute, &Transforms)> {
-        let Place::Transformed(untransformed, transforms) = &self.place else { return None };
+        let DestinationRule::Transformed(untransformed, transforms) = &self.rule else {
+            return None;
+        };
         Some((untransformed, transforms))
     }
 
-    /// A route with neither a key nor stripped columns.
-    fn fixed(verdict: Verdict, meant: Option<&TopicName>) -> BoundRoute {
-        let (place, meant) = (Place::Fixed(verdict), meant.cloned());
+    /// A route with a fixed destination, no partition key and no stripped columns.
+    fn fixed(verdict: AdmissionVerdict, fixed_destination: Option<&TopicName>) -> BoundRoute {
+        let (rule, fixed_destination) =
+            (DestinationRule::Fixed(verdict), fixed_destination.cloned());
         let (stripped, columns) = Default::default();
-        BoundRoute { place, meant, key: Key::None, stripped, columns, origin: None }
+        BoundRoute {
+            rule,
+            fixed_destination,
+            key: PartitionKeyRule::None,
+            stripped,
+            columns,
+            origin: None,
+        }
     }
 
-    /// The same route with the key that every message of the source has, if there is one.
+    /// Adds the partition key in column 0, if the source gives every message a key.
     fn with_source_key(self, plan: &DeliveryPlan) -> BoundRoute {
-        let key = Key::Column { index: 0, encoding: KeyEncoding::KeyU32 };
+        let key = PartitionKeyRule::Column { index: 0, encoding: KeyEncoding::KeyU32 };
         if plan.is_keyed { BoundRoute { key, ..self } } else { self }
     }
 
-    /// The same route for a message after the transforms, which may have chosen its key.
+    /// Lets a partition key that a transform has chosen take precedence over the route's own key.
     fn with_chosen_key(self, plan: &DeliveryPlan) -> BoundRoute {
         match plan.partition_key() {
-            Some(_) => BoundRoute { key: Key::Chosen(Box::new(self.key)), ..self },
+            Some(_) => BoundRoute { key: PartitionKeyRule::Chosen(Box::new(self.key)), ..self },
             None => self,
         }
     }
 
-    /// Which partition a row asks for.
+    /// The partition that a row asks for, according to its key.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
         match self.key {
-            Key::None => PartitionRequest::Balanced,
+            PartitionKeyRule::None => PartitionRequest::Balanced,
             _ => self.key.request(row),
         }
     }
 
-    /// Positions of the columns that routing reads: their values must be text.
+    /// The positions of the columns that routing reads. Their values must be in text format.
     pub fn reads(&self) -> impl Iterator<Item = usize> {
         self.columns_read().map(|(index, _)| index)
     }
@@ -127,45 +136,49 @@ impl BoundRoute {
 
 #[derive(Clone, Debug)]
 #[repr(u8)] // a plain tag is cheaper to test for each row than one packed into a field
-enum Place {
-    /// The same for every row.
-    Fixed(Verdict),
-    /// Read from the row; the default where a part is absent.
+enum DestinationRule {
+    /// Every row has the same destination.
+    Fixed(AdmissionVerdict),
+    /// The row's columns at these positions name the stream and the topic. A missing one is taken
+    /// from the default destination.
     Columns { stream: Option<usize>, topic: Option<usize> },
-    /// The transforms come first, and may choose another route than this one.
+    /// The transforms run first. The boxed route applies unless they choose another.
     Transformed(Box<BoundRoute>, Arc<Transforms>),
 }
 
-/// The admission verdict for a destination.
+/// The result of admission for a stream and topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// The destination has a record, which holds its admission status.
-    Record(DestId),
-    /// Refused without a record: its messages are dropped or become dead target.
+enum AdmissionVerdict {
+    /// The destination has this entry in the destination table, which says whether it is admitted.
+    Known(DestId),
+    /// The destination is refused and gets no entry, because its messages are dropped or become
+    /// dead letters.
     Refused(Reason, Disposition),
-    /// No destination, by policy.
+    /// The row names no destination, so this policy applies.
     Missing(OnMissingDestination),
 }
 
-/// Which group of a destination a row joins.
+/// The partition of its destination that a row is written to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyChoice {
-    /// This partition.
+    /// The row goes to the partition with this id.
     Partition(u32),
-    /// A partition that is resolved once the topic's partitions are known.
+    /// The topic's partition count is not known yet, so this request is resolved later.
     Later(PartitionRequest),
 }
 
-/// Where a row goes.
+/// The result of routing a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routed {
-    /// To this destination.
+    /// The row goes to this destination and partition.
     Destination(DestId, KeyChoice),
-    /// The row is written for this destination like any other, and is held there.
+    /// Admission refuses the row for this reason. It is written for its destination anyway, and
+    /// waits in the queue.
     Held(DestId, KeyChoice, Reason),
-    /// The row has no destination and is held.
+    /// The row has no destination, and waits under this placeholder entry.
     Unmatched(DestId),
-    /// To the dead-letter topic, with the headers of [`super::admission::dead_letter_headers`].
+    /// The row goes to the dead-letter topic, with the headers of
+    /// [`super::admission::dead_letter_headers`].
     DeadLetter(DestId, Reason),
     /// The row is counted and discarded. `None` means that it had no destination.
     Dropped(Option<Reason>),
@@ -178,24 +191,24 @@ pub enum Routed {
      back, or name the table's destination in by_table or another {key}, and restart"
 )]
 pub struct RouteError {
-    /// Schema and name.
+    /// The table's name, qualified by its schema.
     pub table: String,
-    /// The column.
+    /// The name of the missing column.
     pub column: String,
     /// The configuration key that names the column.
     pub key: &'static str,
 }
 
-/// Messages by routing outcome, for metrics.
+/// The number of messages with each unusual routing result, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouteCounters {
-    /// Not sent to their destination, by [`Reason::index`].
+    /// Messages that were not sent to their destination, indexed by [`Reason::index`].
     pub rejected: [u64; Reason::ALL.len()],
-    /// Without a destination of their own, gone to the default.
+    /// Messages that named no destination and went to the default one.
     pub unmatched_default: u64,
-    /// Without a destination, dropped.
+    /// Messages that named no destination and were dropped.
     pub unmatched_drop: u64,
-    /// Without a destination, held.
+    /// Messages that named no destination and were held.
     pub unmatched_error: u64,
 }
 
@@ -203,58 +216,69 @@ pub struct RouteCounters {
 #[derive(Debug)]
 pub struct Router {
     plan: Arc<DeliveryPlan>,
-    /// Routing columns that a table had, by schema and name.
-    seen: BTreeMap<(String, String), BTreeSet<String>>,
+    /// The routing columns that each table has had, by schema and table name. Losing one of them is
+    /// an error.
+    routing_columns_seen: BTreeMap<(String, String), BTreeSet<String>>,
     dead_letter: Option<DestId>,
-    /// The dead-letter record, if the lists do not admit that topic. No row may be routed to it
-    /// directly.
-    reserved: Option<(DestId, Reason)>,
+    /// The entry of the dead-letter topic and the reason, if the admission lists refuse that topic.
+    /// It then takes dead letters only, and no row that names it.
+    reserved_dead_letter: Option<(DestId, Reason)>,
     pub(super) counters: RouteCounters,
     transforms: Option<Arc<Transforms>>,
 }
 
 impl Router {
-    /// Reserves records for the destinations that the plan names, so that rows cannot use up the
-    /// limit and leave the default without one.
-    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>, table: &mut Destinations) -> Router {
+    /// Creates a router. The destinations that the plan names get their entries first, so that
+    /// destinations from rows cannot use up `max_destinations` before them.
+    pub(crate) fn with_plan(plan: Arc<DeliveryPlan>, destinations: &mut Destinations) -> Router {
         for name in plan.literals() {
-            let dest = table.admit(&name.stream, &name.topic);
+            let dest = destinations.admit(&name.stream, &name.topic);
             if let Some(dest) = dest.filter(|_| plan.routing.default.as_ref() == Some(&name)) {
-                table.mark_unused(dest);
+                destinations.mark_unused(dest);
             }
         }
         let admission = &plan.routing.admission;
         let target = admission.dead_letter.as_ref();
-        let dead_letter = target.and_then(|to| table.admit(&to.stream, &to.topic));
+        let dead_letter = target.and_then(|to| destinations.admit(&to.stream, &to.topic));
         let refusal =
             target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
-        let (reserved, counters) = (dead_letter.zip(refusal), RouteCounters::default());
+        let (reserved_dead_letter, counters) = (dead_letter.zip(refusal), RouteCounters::default());
         let mut bind = |to: Option<&TopicName>| match to {
             Some(name) => {
                 let (stream, topic) = (name.stream.as_bytes(), name.topic.as_bytes());
-                BoundRoute::fixed(admit(admission, table, stream, topic), to)
+                BoundRoute::fixed(admit(admission, destinations, stream, topic), to)
             }
-            None => BoundRoute::fixed(Verdict::Missing(OnMissingDestination::Default), None),
+            None => {
+                BoundRoute::fixed(AdmissionVerdict::Missing(OnMissingDestination::Default), None)
+            }
         };
         let bind = |to: Option<&TopicName>| bind(to).with_source_key(&plan).with_chosen_key(&plan);
         let transforms =
             (!plan.transforms.is_empty()).then(|| Arc::new(Transforms::new(plan.clone(), bind)));
-        Router { plan, seen: BTreeMap::new(), dead_letter, reserved, counters, transforms }
+        Router {
+            plan,
+            routing_columns_seen: BTreeMap::new(),
+            dead_letter,
+            reserved_dead_letter,
+            counters,
+            transforms,
+        }
     }
 
     /// Remembers the routing columns that tables had before this start.
     pub fn remember(&mut self, tables: impl IntoIterator<Item = ((String, String), Vec<String>)>) {
         for (table, columns) in tables {
-            self.seen.entry(table).or_default().extend(columns);
+            self.routing_columns_seen.entry(table).or_default().extend(columns);
         }
     }
 
-    /// Lets the tables of this schema lose their routing columns.
+    /// Forgets the routing columns of this schema's tables, so that losing one is no error.
     pub(crate) fn forget(&mut self, schema: &str) {
-        self.seen.retain(|table, _| table.0 != schema);
+        self.routing_columns_seen.retain(|table, _| table.0 != schema);
     }
 
-    /// Every table seen that had a column that the plan routes by, with those columns.
+    /// Each known table that has had one of the plan's routing columns, with the names of those
+    /// columns.
     pub fn routed(&self) -> impl Iterator<Item = (&(String, String), Vec<String>)> {
         let RoutingPlan { topic_column, stream_column, partition_key_column, .. } =
             &self.plan.routing;
@@ -264,7 +288,7 @@ impl Router {
             let kept: Vec<String> = columns.iter().filter(counts).cloned().collect();
             (!kept.is_empty()).then_some((table, kept))
         };
-        self.seen.iter().filter_map(move |(table, columns)| of_plan(table, columns))
+        self.routing_columns_seen.iter().filter_map(move |(table, columns)| of_plan(table, columns))
     }
 
     /// The routing outcomes so far.
@@ -272,7 +296,7 @@ impl Router {
         &self.counters
     }
 
-    /// The dead-letter topic.
+    /// The entry of the dead-letter topic, if one is configured.
     pub fn dead_letter(&self) -> Option<DestId> {
         self.dead_letter
     }
@@ -282,10 +306,11 @@ impl Router {
         self.counters.rejected[reason.index()] += 1;
     }
 
-    /// The route of a relation: its columns with whether they belong to the key.
+    /// Computes the route for one version of a table. `columns` has each column's name and whether
+    /// it is part of the key.
     pub fn bind(
         &mut self,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         schema: &str,
         name: &str,
         columns: &[(&str, bool)],
@@ -295,10 +320,14 @@ impl Router {
         let mut find = |key: &'static str, column: &Option<String>| -> Result<_, RouteError> {
             let Some(column) = column else { return Ok(None) };
             let index = columns.iter().position(|(name, _)| *name == column);
-            let place = (schema.to_owned(), name.to_owned());
+            let table = (schema.to_owned(), name.to_owned());
             if index.is_some() {
-                self.seen.entry(place).or_default().insert(column.clone());
-            } else if self.seen.get(&place).is_some_and(|seen| seen.contains(column)) {
+                self.routing_columns_seen.entry(table).or_default().insert(column.clone());
+            } else if self
+                .routing_columns_seen
+                .get(&table)
+                .is_some_and(|routing_columns_seen| routing_columns_seen.contains(column))
+            {
                 let (table, column) = (format!("{schema}.{name}"), column.clone());
                 return Err(RouteError { table, column, key });
             }
@@ -309,30 +338,29 @@ impl Router {
         let topic = find("topic_column", &routing.topic_column);
         let stream = find("stream_column", &routing.stream_column);
         let key_column = find("partition_key_column", &routing.partition_key_column);
-        // A table with a fixed destination ignores the topic and stream columns. One in by_table
-        // may also lose its key column.
-        let (topic, stream) = match fixed {
-            Some(_) => (None, None),
-            None => (topic?, stream?),
-        };
+        // A table with a fixed destination ignores the topic and stream columns. A table in
+        // `by_table` may also lose its partition key column without an error.
+        let (topic, stream) = if fixed.is_some() { (None, None) } else { (topic?, stream?) };
         let key_column = if by_table.is_some() { key_column.unwrap_or(None) } else { key_column? };
-        let (place, meant) = match fixed {
-            Some(to) => (Place::Fixed(self.admit(table, to)), Some(to)),
+        let (rule, fixed_destination) = match fixed {
+            Some(to) => (DestinationRule::Fixed(self.admit(destinations, to)), Some(to)),
             None if routing.topic_column.is_some() || routing.stream_column.is_some() => {
-                (Place::Columns { stream, topic }, None)
+                (DestinationRule::Columns { stream, topic }, None)
             }
             None => {
-                let missing = Verdict::Missing(routing.on_missing_destination);
-                (Place::Fixed(missing), routing.default.as_ref())
+                let missing = AdmissionVerdict::Missing(routing.on_missing_destination);
+                (DestinationRule::Fixed(missing), routing.default.as_ref())
             }
         };
         let key = match (key_column, routing.partition_by) {
-            (Some(index), _) => Key::Column { index, encoding: routing.partition_key_encoding },
+            (Some(index), _) => {
+                PartitionKeyRule::Column { index, encoding: routing.partition_key_encoding }
+            }
             (None, PartitionBy::Identity) => {
                 let keys = columns.iter().enumerate().filter(|(_, (_, is_key))| *is_key);
-                Key::Identity(keys.map(|(index, _)| index).collect())
+                PartitionKeyRule::Identity(keys.map(|(index, _)| index).collect())
             }
-            (None, PartitionBy::Balanced) => Key::None,
+            (None, PartitionBy::Balanced) => PartitionKeyRule::None,
         };
         let mut stripped: Vec<usize> =
             if routing.strip { topic.into_iter().chain(stream).collect() } else { Vec::new() };
@@ -343,19 +371,25 @@ impl Router {
             names: [stream.map(column), topic.map(column)],
             key: key.indexes().iter().copied().map(column).collect(),
         };
-        let (meant, origin) = (meant.cloned(), Origin::of_table(schema, name));
-        Ok(self.with_transforms(BoundRoute { place, meant, key, stripped, columns, origin }))
+        let fixed_destination = fixed_destination.cloned();
+        let origin = RouteOrigin::of_table(schema, name);
+        let route = BoundRoute { rule, fixed_destination, key, stripped, columns, origin };
+        Ok(self.with_transforms(route))
     }
 
-    /// The route of a message that names its destination. With `key`, column 0 has its key.
+    /// Computes the route for messages that name their destination themselves. If `key` is given,
+    /// column 0 of each message is its partition key, in that encoding.
     pub(super) fn bind_own(
         &self,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         to: &TopicName,
         key: Option<KeyEncoding>,
     ) -> BoundRoute {
-        let route = BoundRoute::fixed(self.admit(table, to), Some(to));
-        let key = key.map_or(Key::None, |encoding| Key::Column { index: 0, encoding });
+        let route = BoundRoute::fixed(self.admit(destinations, to), Some(to));
+        let key = key.map_or(PartitionKeyRule::None, |encoding| PartitionKeyRule::Column {
+            index: 0,
+            encoding,
+        });
         self.with_transforms(BoundRoute { key, ..route })
     }
 
@@ -363,15 +397,16 @@ impl Router {
         let route = route.with_source_key(&self.plan);
         let Some(transforms) = self.transforms.clone() else { return route };
         let untransformed = Box::new(route.clone().with_chosen_key(&self.plan));
-        BoundRoute { place: Place::Transformed(untransformed, transforms), ..route }
+        BoundRoute { rule: DestinationRule::Transformed(untransformed, transforms), ..route }
     }
 
-    /// The record for a message that the route transform cannot read because of its size: the
-    /// default destination, or that of the messages without one. `None` without that transform.
-    pub(super) fn unreadable(&self, table: &mut Destinations) -> Option<DestId> {
+    /// The entry for a message that is too large for the `route` transform to read: the default
+    /// destination, or else the placeholder for messages without one. Returns `None` if there is no
+    /// such transform.
+    pub(super) fn unreadable(&self, destinations: &mut Destinations) -> Option<DestId> {
         let default = &self.plan.route()?.default;
-        let default = default.as_ref().and_then(|to| table.admit(&to.stream, &to.topic));
-        Some(default.unwrap_or_else(|| table.nowhere()))
+        let default = default.as_ref().and_then(|to| destinations.admit(&to.stream, &to.topic));
+        Some(default.unwrap_or_else(|| destinations.nowhere()))
     }
 
     /// The stream and topic that a row requests, valid or not, for the headers of a dead letter.
@@ -381,32 +416,33 @@ impl Router {
         row: &'r impl Columns,
     ) -> (&'r [u8], &'r [u8]) {
         let bound = bound.transforms().map_or(bound, |(route, _)| route);
-        let usual = bound.meant.as_ref().or(self.plan.routing.default.as_ref());
-        let usual =
-            usual.map_or((&[][..], &[][..]), |to| (to.stream.as_bytes(), to.topic.as_bytes()));
-        let Place::Columns { stream, topic } = &bound.place else { return usual };
+        let default_name = bound.fixed_destination.as_ref().or(self.plan.routing.default.as_ref());
+        let default_name = default_name
+            .map_or((&[][..], &[][..]), |to| (to.stream.as_bytes(), to.topic.as_bytes()));
+        let DestinationRule::Columns { stream, topic } = &bound.rule else { return default_name };
         let own = |index: &Option<usize>| index.and_then(|index| row.text(index));
-        (own(stream).unwrap_or(usual.0), own(topic).unwrap_or(usual.1))
+        (own(stream).unwrap_or(default_name.0), own(topic).unwrap_or(default_name.1))
     }
 
-    /// The fast path of [`Router::route`], for the common row that needs no decision and no
-    /// counter. With `None`, the caller must use `route`.
+    /// The fast path of [`Router::route`]. It returns the destination and partition if the
+    /// destination is admitted, known and healthy, so that nothing needs to be counted. On `None`,
+    /// the caller must use `route`.
     #[inline(always)]
     pub fn settled(
         &self,
-        table: &Destinations,
+        destinations: &Destinations,
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Option<(DestId, u32)> {
-        let dest = match bound.place {
-            Place::Fixed(Verdict::Record(dest)) => dest,
-            Place::Fixed(_) | Place::Transformed(..) => return None,
-            Place::Columns { stream, topic } => {
+        let dest = match bound.rule {
+            DestinationRule::Fixed(AdmissionVerdict::Known(dest)) => dest,
+            DestinationRule::Fixed(_) | DestinationRule::Transformed(..) => return None,
+            DestinationRule::Columns { stream, topic } => {
                 let RoutingPlan { default, topic_column, stream_column, .. } = &self.plan.routing;
                 let unless =
                     |column: &Option<String>| default.as_ref().filter(|_| column.is_none());
                 let [stream, topic] = row.two_texts([stream, topic]);
-                table.find(
+                destinations.find(
                     stream.or_else(|| Some(unless(stream_column)?.stream.as_bytes()))?,
                     topic.or_else(|| Some(unless(topic_column)?.topic.as_bytes()))?,
                 )?
@@ -415,10 +451,9 @@ impl Router {
         if self.reserved_for(dest).is_some() {
             return None;
         }
-        let record = table.at(dest);
-        let count =
-            record.partitions().filter(|_| record.is_live() && !record.breaker.is_open())?;
-        match choose(bound.wish(row), Some(count), record.turn) {
+        let entry = destinations.at(dest);
+        let count = entry.partitions().filter(|_| entry.is_live() && !entry.breaker.is_open())?;
+        match choose(bound.wish(row), Some(count), entry.turn) {
             KeyChoice::Partition(partition) if partition < count => Some((dest, partition)),
             _ => None,
         }
@@ -427,64 +462,72 @@ impl Router {
     /// Routes a row and counts the outcome.
     pub fn route(
         &mut self,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Routed {
-        let verdict = match &bound.place {
-            Place::Fixed(verdict) => *verdict,
-            Place::Columns { stream, topic } => self.read(table, row, *stream, *topic),
-            Place::Transformed(untransformed, _) => return self.route(table, untransformed, row),
+        let verdict = match &bound.rule {
+            DestinationRule::Fixed(verdict) => *verdict,
+            DestinationRule::Columns { stream, topic } => {
+                self.destination_from_columns(destinations, row, *stream, *topic)
+            }
+            DestinationRule::Transformed(untransformed, _) => {
+                return self.route(destinations, untransformed, row);
+            }
         };
         let verdict = match verdict {
-            Verdict::Missing(OnMissingDestination::Default) => {
+            AdmissionVerdict::Missing(OnMissingDestination::Default) => {
                 self.counters.unmatched_default += 1;
                 let default = self.plan.routing.default.as_ref();
-                default.map_or(verdict, |to| self.admit(table, to))
+                default.map_or(verdict, |to| self.admit(destinations, to))
             }
             other => other,
         };
         match verdict {
-            Verdict::Record(dest) => {
-                table.mark_used(dest);
-                self.towards(table, dest, bound, row)
+            AdmissionVerdict::Known(dest) => {
+                destinations.mark_used(dest);
+                self.route_to_entry(destinations, dest, bound, row)
             }
-            Verdict::Refused(reason, policy) => self.refuse(reason, policy),
-            Verdict::Missing(OnMissingDestination::Error) => {
+            AdmissionVerdict::Refused(reason, policy) => self.refuse(reason, policy),
+            AdmissionVerdict::Missing(OnMissingDestination::Error) => {
                 self.counters.unmatched_error += 1;
-                Routed::Unmatched(table.nowhere())
+                Routed::Unmatched(destinations.nowhere())
             }
-            Verdict::Missing(_) => {
+            AdmissionVerdict::Missing(_) => {
                 self.counters.unmatched_drop += 1;
                 Routed::Dropped(None)
             }
         }
     }
 
-    /// Whether the row names a place that admission never lets a message reach.
+    /// Whether the row names a destination that admission always refuses, or a partition that does
+    /// not exist.
     pub(super) fn is_unreachable(
         &self,
-        table: &Destinations,
+        destinations: &Destinations,
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> bool {
         let (stream, topic) = self.meant(bound, row);
-        let count = table.find(stream, topic).and_then(|dest| table.at(dest).partitions());
+        let count =
+            destinations.find(stream, topic).and_then(|dest| destinations.at(dest).partitions());
         let count = count.unwrap_or(partition::MOST_PARTITIONS);
         matches!(bound.wish(row), PartitionRequest::Id(id) if id >= count)
             || judge(&self.plan.routing.admission, stream, topic).is_err()
     }
 
-    /// Why a row may not select this record directly.
+    /// The reason to refuse a row that names this destination, if the destination is reserved for
+    /// dead letters.
     #[inline(always)]
     fn reserved_for(&self, dest: DestId) -> Option<Reason> {
-        self.reserved.filter(|(target, _)| *target == dest).map(|(_, reason)| reason)
+        self.reserved_dead_letter.filter(|(target, _)| *target == dest).map(|(_, reason)| reason)
     }
 
-    /// Chooses the partition for a row whose destination has a record, and applies admission.
-    fn towards(
+    /// Chooses the partition for a row whose destination has an entry, and applies the admission
+    /// policy.
+    fn route_to_entry(
         &mut self,
-        table: &Destinations,
+        destinations: &Destinations,
         dest: DestId,
         bound: &BoundRoute,
         row: &impl Columns,
@@ -492,15 +535,15 @@ impl Router {
         if let Some(reason) = self.reserved_for(dest) {
             return self.refuse(reason, Disposition::DeadLetter);
         }
-        let record = table.at(dest);
-        let choice = choose(bound.wish(row), record.partitions(), record.turn);
-        let reason = match record.standing {
-            Standing::Live if record.breaker.is_open() => Some(Reason::CircuitOpen),
+        let entry = destinations.at(dest);
+        let choice = choose(bound.wish(row), entry.partitions(), entry.turn);
+        let reason = match entry.standing {
+            Standing::Live if entry.breaker.is_open() => Some(Reason::CircuitOpen),
             Standing::Live => None,
             Standing::Refused(reason) => Some(reason),
             Standing::Nowhere => return Routed::Unmatched(dest),
         };
-        let is_outside = matches!((choice, record.partitions()),
+        let is_outside = matches!((choice, entry.partitions()),
             (KeyChoice::Partition(id), Some(count)) if id >= count);
         let outside = is_outside.then_some(Reason::PartitionIdOutOfRange);
         let Some(reason) = reason.or(outside) else {
@@ -515,17 +558,18 @@ impl Router {
         }
     }
 
-    fn read(
+    fn destination_from_columns(
         &mut self,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         row: &impl Columns,
         stream: Option<usize>,
         topic: Option<usize>,
-    ) -> Verdict {
+    ) -> AdmissionVerdict {
         let RoutingPlan { default, topic_column, stream_column, .. } = &self.plan.routing;
-        // A plan has no column without a default.
+        // The configuration requires a default destination with a routing column, so this does not
+        // happen.
         let Some(default) = default else {
-            return Verdict::Missing(OnMissingDestination::Error);
+            return AdmissionVerdict::Missing(OnMissingDestination::Error);
         };
         let [own_stream, own_topic] = row.two_texts([stream, topic]);
         let lacks_topic = topic_column.is_some() && own_topic.is_none();
@@ -533,12 +577,12 @@ impl Router {
         self.counters.unmatched_default += u64::from(lacks_topic || lacks_stream);
         let stream = own_stream.unwrap_or(default.stream.as_bytes());
         let topic = own_topic.unwrap_or(default.topic.as_bytes());
-        admit(&self.plan.routing.admission, table, stream, topic)
+        admit(&self.plan.routing.admission, destinations, stream, topic)
     }
 
-    fn admit(&self, table: &mut Destinations, to: &TopicName) -> Verdict {
+    fn admit(&self, destinations: &mut Destinations, to: &TopicName) -> AdmissionVerdict {
         let admission = &self.plan.routing.admission;
-        admit(admission, table, to.stream.as_bytes(), to.topic.as_bytes())
+        admit(admission, destinations, to.stream.as_bytes(), to.topic.as_bytes())
     }
 
     fn refuse(&mut self, reason: Reason, policy: Disposition) -> Routed {
@@ -548,23 +592,29 @@ impl Router {
     }
 }
 
-/// Finds these names in the table, or checks new names against the admission lists.
-fn admit(plan: &AdmissionPlan, table: &mut Destinations, stream: &[u8], topic: &[u8]) -> Verdict {
-    if let Some(dest) = table.find(stream, topic) {
-        return Verdict::Record(dest);
+/// Finds the entry for these names in the destination table. New names are checked against the
+/// admission lists and get an entry.
+fn admit(
+    plan: &AdmissionPlan,
+    destinations: &mut Destinations,
+    stream: &[u8],
+    topic: &[u8],
+) -> AdmissionVerdict {
+    if let Some(dest) = destinations.find(stream, topic) {
+        return AdmissionVerdict::Known(dest);
     }
     let admitted = judge(plan, stream, topic).and_then(|(stream, topic)| {
-        table.admit(stream, topic).map(Verdict::Record).ok_or(Reason::Cap)
+        destinations.admit(stream, topic).map(AdmissionVerdict::Known).ok_or(Reason::Cap)
     });
     admitted.unwrap_or_else(|reason| match disposition(plan, reason) {
-        Disposition::Keep => Verdict::Record(table.refuse(stream, topic, reason)),
-        policy => Verdict::Refused(reason, policy),
+        Disposition::Keep => AdmissionVerdict::Known(destinations.refuse(stream, topic, reason)),
+        policy => AdmissionVerdict::Refused(reason, policy),
     })
 }
 
-/// Resolves a request for a topic of `partitions`. An out-of-range id is returned for the caller to
-/// refuse. All balanced messages of a batch go to the partition of the round-robin `turn`, so that
-/// they stay in row order.
+/// Chooses the partition for a request, in a topic with this many `partitions`. An id that is out
+/// of range is returned for the caller to refuse. All keyless messages of a batch go to the one
+/// partition that the round-robin `turn` selects, so that they keep their order.
 pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
     match (request, partitions) {
         (_, None) => KeyChoice::Later(request),
@@ -575,6 +625,56 @@ pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> 
             KeyChoice::Partition(partition::among(hash, count))
         }
         (PartitionRequest::Id(id), Some(_)) => KeyChoice::Partition(id),
+    }
+}
+
+/// A column index that no real column has. At it, a transformed message returns the hash of the
+/// partition key that a transform chose, as four little-endian bytes.
+pub(super) const CHOSEN_KEY: usize = usize::MAX - 2;
+
+/// Where a route finds the partition key of a row.
+#[derive(Clone, Debug)]
+#[repr(u8)]
+enum PartitionKeyRule {
+    None,
+    Column {
+        index: usize,
+        encoding: KeyEncoding,
+    },
+    Identity(Vec<usize>),
+    /// The key that a transform chose, read at [`CHOSEN_KEY`]. The boxed key applies if it chose
+    /// none.
+    Chosen(Box<PartitionKeyRule>),
+}
+
+impl PartitionKeyRule {
+    /// The positions of the row's columns that make up the key.
+    fn indexes(&self) -> &[usize] {
+        match self {
+            PartitionKeyRule::None => &[],
+            PartitionKeyRule::Column { index, .. } => std::slice::from_ref(index),
+            PartitionKeyRule::Identity(indexes) => indexes,
+            PartitionKeyRule::Chosen(otherwise) => otherwise.indexes(),
+        }
+    }
+
+    fn request(&self, row: &impl Columns) -> PartitionRequest {
+        match self {
+            PartitionKeyRule::None => PartitionRequest::Balanced,
+            PartitionKeyRule::Column { index, encoding } => match row.text(*index) {
+                Some(text) => partition::wish(*encoding, text),
+                None => PartitionRequest::Balanced,
+            },
+            PartitionKeyRule::Identity(indexes) => {
+                partition::identity(indexes.len(), indexes.iter().map(|index| row.text(*index)))
+            }
+            PartitionKeyRule::Chosen(otherwise) => {
+                match row.text(CHOSEN_KEY).and_then(<[u8]>::first_chunk) {
+                    Some(hash) => PartitionRequest::Hash(u32::from_le_bytes(*hash)),
+                    None => otherwise.request(row),
+                }
+            }
+        }
     }
 }
 

@@ -68,7 +68,7 @@ impl Resets {
 /// The limit of one source's sends on one shard.
 #[derive(Debug, Default)]
 pub(crate) struct SendLimit {
-    found: Option<Found>,
+    found: Option<FoundLimit>,
     /// The largest send that was lost since the last send began. A reset also takes the other
     /// sends of its connection, and only the largest can be the cause.
     largest_lost: usize,
@@ -79,7 +79,7 @@ pub(crate) struct SendLimit {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct FoundLimit {
     limit: usize,
     /// The smallest send that was taken for too large.
     refused: usize,
@@ -88,7 +88,7 @@ struct Found {
     failed_tests: u32,
 }
 
-impl Found {
+impl FoundLimit {
     fn in_force(&self, now: Millis) -> usize {
         if now < self.test_at { self.limit } else { (2 * self.refused).min(MAX_REQUEST) }
     }
@@ -130,8 +130,9 @@ impl SendLimit {
 
     /// The limit for status, once a send has shown that it helps.
     pub fn detail(&self, now: Millis) -> Option<String> {
-        let is_shown = |it: &Found| self.reported.is_some() && now < it.test_at + SHOWN_UNTESTED;
-        let Found { limit, refused, .. } = self.found.filter(is_shown)?;
+        let is_shown =
+            |it: &FoundLimit| self.reported.is_some() && now < it.test_at + SHOWN_UNTESTED;
+        let FoundLimit { limit, refused, .. } = self.found.filter(is_shown)?;
         Some(describe(limit, refused))
     }
 
@@ -167,7 +168,7 @@ impl SendLimit {
             _ => ((lost / 2).max(SMALL_SEND), lost, 0),
         };
         let test_at = now + doubled(FIRST_PAUSE, LONGEST_PAUSE, failed_tests);
-        self.found = Some(Found { limit, refused, test_at, failed_tests });
+        self.found = Some(FoundLimit { limit, refused, test_at, failed_tests });
     }
 }
 

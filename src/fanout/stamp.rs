@@ -12,25 +12,25 @@ const LEN: usize = PREFIX.len() + 8 + 16;
 
 /// Identifies a message among those of its source. The lowest bit says whether it is stable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position(pub u128);
+pub(crate) struct MessagePosition(pub u128);
 
-impl Position {
+impl MessagePosition {
     /// The message has this hash again in a replay, and no other message has it.
     #[inline]
-    pub fn stable(hash: u128) -> Position {
-        Position(hash | 1)
+    pub fn stable(hash: u128) -> MessagePosition {
+        MessagePosition(hash | 1)
     }
 
     /// A replay reads the message anew, under another hash.
     #[inline]
-    pub fn unstable(hash: u128) -> Position {
-        Position(hash & !1)
+    pub fn unstable(hash: u128) -> MessagePosition {
+        MessagePosition(hash & !1)
     }
 
     /// Another position that is as stable, or the same for 0.
     #[inline]
-    pub fn mixed(self, hash: u128) -> Position {
-        Position(self.0 ^ (hash & !1))
+    pub fn mixed(self, hash: u128) -> MessagePosition {
+        MessagePosition(self.0 ^ (hash & !1))
     }
 
     pub fn is_stable(self) -> bool {
@@ -40,12 +40,12 @@ impl Position {
 
 /// The value of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct MessageStamp {
     pub tag: u64,
-    pub position: Position,
+    pub position: MessagePosition,
 }
 
-impl Stamp {
+impl MessageStamp {
     /// Appends the header to the user headers that begin at `start`. It replaces the one that ends
     /// the headers of a message which another source has stamped.
     pub fn write(self, out: &mut Vec<u8>, start: usize) {
@@ -61,11 +61,11 @@ impl Stamp {
     }
 
     /// The last stamp among user headers, which may be any bytes. Allocates nothing.
-    pub fn read(headers: &[u8]) -> Option<Stamp> {
+    pub fn read(headers: &[u8]) -> Option<MessageStamp> {
         let value = headers.get(find(headers)? + PREFIX.len()..)?;
         let (tag, rest) = value.split_first_chunk()?;
-        let position = Position(u128::from_le_bytes(*rest.first_chunk()?));
-        Some(Stamp { tag: u64::from_le_bytes(*tag), position })
+        let position = MessagePosition(u128::from_le_bytes(*rest.first_chunk()?));
+        Some(MessageStamp { tag: u64::from_le_bytes(*tag), position })
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::iggy_wire::build::{encode_header, encode_typed};
 
-    const STAMP: Stamp = Stamp { tag: 7, position: Position(9) };
+    const STAMP: MessageStamp = MessageStamp { tag: 7, position: MessagePosition(9) };
 
     #[test]
     fn a_stamp_is_an_ordinary_header_and_replaces_that_of_another_source() {
@@ -109,12 +109,12 @@ mod tests {
         let mut written = expected.clone();
         let value = [&7u64.to_le_bytes()[..], &9u128.to_le_bytes()].concat();
         encode_typed(&mut expected, "tidegate_once", 1, &value);
-        Stamp { tag: 1, ..STAMP }.write(&mut written, 7);
+        MessageStamp { tag: 1, ..STAMP }.write(&mut written, 7);
         STAMP.write(&mut written, 7);
         assert_eq!(written, expected);
         assert!(can_follow(&written[7..]) && can_follow(b"") && !can_follow(b"ciphertext"));
         encode_header(&mut written, "tidegate_reason", "too_large");
-        assert_eq!(Stamp::read(&written[7..]), Some(STAMP));
+        assert_eq!(MessageStamp::read(&written[7..]), Some(STAMP));
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let (mut inner, mut headers) = (Vec::new(), Vec::new());
         STAMP.write(&mut inner, 0);
         encode_typed(&mut headers, "other", 1, &inner);
-        assert_eq!(Stamp::read(&headers), None);
+        assert_eq!(MessageStamp::read(&headers), None);
         let before = headers.clone();
         STAMP.write(&mut headers, 0);
         assert_eq!(headers, [before, inner].concat());
@@ -138,7 +138,7 @@ mod tests {
             let (whole, at) = (headers.len(), rng.usize(..headers.len()));
             headers[at] = rng.u8(..);
             headers.truncate(rng.usize(..=whole));
-            assert!(Stamp::read(&headers).is_none() || headers.len() >= LEN);
+            assert!(MessageStamp::read(&headers).is_none() || headers.len() >= LEN);
         }
     }
 }

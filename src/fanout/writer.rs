@@ -8,41 +8,46 @@ mod list;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-pub(crate) use self::list::{Admitted, Refusal};
+pub(crate) use self::list::{AdmittedList, ListRefusal};
 use super::admission::{Disposition, Reason, disposition, reason_headers};
 use super::dead_letter::{write_origin, write_source, write_unencoded, write_unmapped};
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
 use super::partition::PartitionRequest;
-use super::producer::refused::{Description, Unverified, remark};
+use super::producer::refused::{RowDescriptionText, UnverifiedRow, first_refusal_line};
 use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
-use super::stamp::{Position, Stamp};
-use super::transform::{Prepared, UNREADABLE};
+use super::stamp::{MessagePosition, MessageStamp};
+use super::transform::{TransformedMessage, UNREADABLE};
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
 use crate::iggy_wire::build::encode_header;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 
-/// One message of a source. Routing reads its [`Columns`].
-pub(crate) trait Message: Columns {
-    /// Why the source leaves a message out.
+/// A message as a source presents it to the [`BatchWriter`]. Routing reads its [`Columns`], and the
+/// payload and headers are then written straight into the batch.
+pub(crate) trait SourceMessage: Columns {
+    /// The error with which the source declines to write a message, for example a row without a
+    /// payload.
     type Error;
 
     /// The message id, which must be the same when the message is read again, and its origin time
     /// in microseconds since the Unix epoch.
     fn identity(&mut self) -> (u128, u64);
 
-    /// What `exactly_once` recognises the message by. The id serves only if no other message of the
-    /// source can have it, not even another version of the same row. A wrapper must pass this on.
+    /// The value by which `exactly_once` recognizes the message when it reads a destination back.
+    /// The default, the message id, is right only if no other message of the source can have that
+    /// id, not even another version of the same row. A type that wraps a message must forward this
+    /// method.
     #[inline(always)]
-    fn position(&mut self) -> Position {
-        Position::stable(self.identity().0)
+    fn position(&mut self) -> MessagePosition {
+        MessagePosition::stable(self.identity().0)
     }
 
-    /// The user headers cannot be parsed, so one more would damage them.
+    /// Whether the message's user headers cannot be parsed, so that appending another header would
+    /// damage them.
     fn has_opaque_headers(&self) -> bool {
         false
     }
@@ -62,17 +67,19 @@ pub(crate) trait Message: Columns {
     /// Appends the encoded user headers.
     fn write_headers(&mut self, _: &mut Vec<u8>) {}
 
-    /// Further headers in the same encoding, which the transforms read and which are not sent.
+    /// Additional headers that the transforms may read but that are not sent, such as those of an
+    /// HTTP request. They are encoded like user headers.
     fn request_headers(&self) -> &[u8] {
         &[]
     }
 
-    /// The payload of the dead letter that replaces a message that is too large or unreadable.
+    /// The message's key as JSON. It becomes the payload of the dead letter if the message is too
+    /// large or a transform cannot read it.
     fn key(&self) -> Vec<u8> {
         b"null".to_vec()
     }
 
-    /// Names the message for an operator.
+    /// Identifies the message in words, for logs and status.
     fn describe(&self) -> String;
 
     /// Names the message by `key` and not by its own key, from which a transform removes a column.
@@ -80,19 +87,32 @@ pub(crate) trait Message: Columns {
         format!("a row, key {key}")
     }
 
-    /// The payload field that chose the destination, with its value.
+    /// Describes the payload field that chose the destination, with its value, for logs and status.
     fn routed_field(&self) -> Option<String> {
         None
     }
 
-    /// Admission holds the message until an operator acts.
+    /// Called when the message cannot be delivered and is held until an operator acts.
     fn mark_held(&mut self) {}
 }
 
-/// Where a message is written, with the reason if it is a dead letter.
-type Placement = (DestId, KeyChoice, Option<Reason>);
+/// The destination and partition that a message is written to.
+#[derive(Clone, Copy, Debug)]
+struct MessagePlacement {
+    dest: DestId,
+    choice: KeyChoice,
+    /// Why the message is a dead letter, if it is one.
+    dead_letter: Option<Reason>,
+}
 
-/// The batch under construction, lent to a source.
+impl MessagePlacement {
+    /// The place of a message that is not a dead letter.
+    fn at(dest: DestId, choice: KeyChoice) -> MessagePlacement {
+        MessagePlacement { dest, choice, dead_letter: None }
+    }
+}
+
+/// The handle through which a source appends messages to the batch under construction.
 pub(crate) struct BatchWriter<'a> {
     producer: &'a mut Producer,
     yield_at: usize,
@@ -100,70 +120,81 @@ pub(crate) struct BatchWriter<'a> {
 }
 
 impl<'a> BatchWriter<'a> {
-    /// The source yields when the batch has `yield_at` bytes.
+    /// Creates a writer that asks the source to yield once the batch has `yield_at` bytes.
     pub fn new(producer: &'a mut Producer, yield_at: usize, is_blocked: bool) -> BatchWriter<'a> {
         BatchWriter { producer, yield_at, is_blocked }
     }
 
-    /// The source must return from `poll`, so that the feed can seal the batch or check its memory.
+    /// Whether the source must return from `poll`, so that the feed can seal the batch or check its
+    /// memory.
     #[inline]
     pub fn should_yield(&self) -> bool {
         self.producer.is_full() || self.producer.open_bytes() >= self.yield_at
     }
 
-    /// Too much is pending, so the source must not start on new input. An ack brings a new turn.
+    /// Whether so much is pending that the source must not start on new input. The next ack gives
+    /// the source another turn.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    /// The route of a table, given each column's name and whether it is part of the key.
+    /// Computes the route for the rows of a table. `columns` has each column's name and whether it
+    /// is part of the key.
     pub fn bind(
         &mut self,
-        (schema, name): (&str, &str),
+        schema: &str,
+        name: &str,
         columns: &[(&str, bool)],
     ) -> Result<BoundRoute, RouteError> {
         self.producer.bind(schema, name, columns)
     }
 
-    /// The route of messages that have neither a table nor columns.
+    /// Computes the route for messages that have neither a table nor columns.
     pub fn bind_fixed(&mut self) -> BoundRoute {
-        self.bind(("", ""), &[]).expect("only a table that had columns can lose one")
+        self.bind("", "", &[]).expect("only a table that had columns can lose one")
     }
 
-    /// The route of a message that names its destination. With `key`, column 0 has its key.
+    /// Computes the route for messages that name their destination themselves. If `key` is given,
+    /// column 0 of each message is its partition key, in that encoding.
     pub fn bind_own(&mut self, to: &TopicName, key: Option<KeyEncoding>) -> BoundRoute {
-        self.producer.router.bind_own(&mut self.producer.table, to, key)
+        self.producer.router.bind_own(&mut self.producer.destinations, to, key)
     }
 
-    /// For the routing columns that a source saves, its warnings, and the send window.
+    /// Gives the source access to the producer, to save its routing columns, log warnings and read
+    /// the send window.
     pub fn producer(&mut self) -> &mut Producer {
         self.producer
     }
 
     /// Transforms and routes a message, and writes it, unless admission drops it.
     #[inline(always)]
-    pub fn append<M: Message>(&mut self, route: &BoundRoute, message: M) -> Result<(), M::Error> {
+    pub fn append<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        message: M,
+    ) -> Result<(), M::Error> {
         match self.producer.settled(route, &message) {
             Some((dest, id)) => self.write(route, message, dest, KeyChoice::Partition(id), &[]),
             None => self.append_slow(route, message),
         }
     }
 
-    /// As [`BatchWriter::append`], but a message for a `deferred` destination is neither written
-    /// nor counted. Returns whether the message was appended.
+    /// Like [`BatchWriter::append`], except that a message for one of the `deferred` destinations
+    /// is neither written nor counted. Returns whether the message was appended.
     #[inline(never)]
-    pub fn append_unless<M: Message>(
+    pub fn append_unless<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         message: M,
         deferred: &BTreeSet<DestId>,
     ) -> Result<bool, M::Error> {
-        // Any element of a split could be for such a destination.
+        // The `split` transform makes several messages of one, and any of them could be routed to a
+        // deferred destination.
         if self.producer.plan.splits() && !deferred.is_empty() {
             return Ok(false);
         }
         let mut is_appended = true;
-        self.transformed::<M, M::Error>(route, message, |writer, route, message| {
+        self.for_each_transformed::<M, M::Error>(route, message, |writer, route, message| {
             let counters = writer.producer.router.counters;
             let dest = match (message.too_large, message.decisions.refused) {
                 (Some(_), _) => None,
@@ -172,102 +203,115 @@ impl<'a> BatchWriter<'a> {
             };
             writer.producer.router.counters = counters;
             if dest.is_some_and(|dest| deferred.contains(&dest)) {
-                (message.decisions, is_appended) = (Default::default(), false);
+                message.decisions = Default::default();
+                is_appended = false;
                 return Ok(());
             }
-            writer.append_prepared(route, message)
+            writer.append_transformed(route, message)
         })?;
         Ok(is_appended)
     }
 
-    /// The destination of the last message, if the batch has more than `messages` by now.
+    /// The destination of the message that was appended last, if the batch now has more than
+    /// `messages` messages.
     pub fn destination_since(&self, messages: u64) -> Option<DestId> {
         let groups = &self.producer.groups;
         (groups.messages() > messages).then(|| groups.last_destination())
     }
 
-    /// Whether a message of this route can be sent while one for another destination waits.
+    /// Whether a message of this route can be sent while an earlier one for another destination is
+    /// still waiting.
     pub fn can_overtake(&self, route: &BoundRoute) -> bool {
         let Producer { plan, queues, .. } = &*self.producer;
         let has_choice = plan.route().is_some() || route.columns.names.iter().any(Option::is_some);
         has_choice && !queues.is_ordered() && !plan.splits()
     }
 
-    /// Every message that was written for this destination in an earlier batch is delivered, also
-    /// one that has become a dead letter since, because its partition proved to be missing.
+    /// The batch number below which every message for this destination has been delivered. That
+    /// includes messages that became dead letters later, because their partition turned out not to
+    /// exist.
     pub fn delivered_below(&self, dest: DestId) -> u64 {
         let Producer { plan, router, queues, .. } = &*self.producer;
         if plan.splits() {
-            // The other elements of a message may have gone anywhere.
+            // The other parts of a split message may have gone to any destination, so only complete
+            // batches count.
             return queues.complete();
         }
         let by_id = plan.routing.partition_key_encoding == KeyEncoding::PartitionId;
         let dead_letter = router.dead_letter().filter(|_| by_id);
         queues
             .delivered_below(dest)
-            .min(dead_letter.map_or(u64::MAX, |it| queues.delivered_below(it)))
+            .min(dead_letter.map_or(u64::MAX, |letters| queues.delivered_below(letters)))
     }
 
-    /// Whether the destination holds its messages, for a cause that the others do not share.
+    /// Whether messages for this destination are held up by a problem of that destination alone,
+    /// such as failing sends or a refused name.
     pub fn is_failing(&self, dest: DestId) -> bool {
-        let Producer { table, queues, .. } = &*self.producer;
-        let record = table.at(dest);
-        record.is_suspect()
-            || record.is_volatile
-            || !record.is_live()
-            || queues.stuck(table, dest).is_some()
+        let Producer { destinations, queues, .. } = &*self.producer;
+        let entry = destinations.at(dest);
+        entry.is_suspect()
+            || entry.is_volatile
+            || !entry.is_live()
+            || queues.stuck(destinations, dest).is_some()
     }
 
-    /// Whether the `new` row has another stream, topic or partition key than the `old` one, whose
-    /// place admission lets messages reach.
+    /// Whether an update moves a row: `new` has another stream, topic or partition key than `old`.
+    /// It is false if admission refuses the old destination, because the old row never arrived
+    /// there.
     pub fn has_left<R: Columns + Copy>(&self, route: &BoundRoute, old: &R, new: &R) -> bool {
         let (old, new) = (Named::new(route, *old), Named::new(route, *new));
-        let Producer { router, table, .. } = &*self.producer;
+        let Producer { router, destinations, .. } = &*self.producer;
         (router.meant(route, &old) != router.meant(route, &new)
             || route.wish(&old) != route.wish(&new))
-            && !router.is_unreachable(table, route, &old)
+            && !router.is_unreachable(destinations, route, &old)
     }
 
-    /// Routes messages that must never be held, because their sender can be refused instead.
-    pub fn admit_all<M: Message<Error = Infallible>>(
+    /// Routes a list of messages without writing them, and refuses the whole list if one would be
+    /// held. It serves sources such as a webhook, which can reject the request instead.
+    pub fn admit_all<M: SourceMessage<Error = Infallible>>(
         &mut self,
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
-    ) -> Result<Admitted, Refusal> {
-        Admitted::of(self, route, messages)
+    ) -> Result<AdmittedList, ListRefusal> {
+        AdmittedList::of(self, route, messages)
     }
 
     /// Writes the messages that [`BatchWriter::admit_all`] has admitted. Each must fit a frame.
-    pub fn append_admitted<M: Message>(
+    pub fn append_admitted<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
-        admitted: Admitted,
+        admitted: AdmittedList,
     ) -> Result<(), M::Error> {
         admitted.append(self, route, messages)
     }
 
-    /// The policy for a message that a transform refuses, with the dead-letter topic if it applies.
+    /// The policy for a message that a transform refuses, and the dead-letter destination if the
+    /// policy uses it.
     fn unreadable_policy(&self) -> (Disposition, Option<DestId>) {
-        // Like its size, this is a lasting property of the message.
+        // The message will never become readable, so it gets the same policy as one that is too
+        // large.
         let policy = disposition(&self.producer.plan.routing.admission, Reason::TooLarge);
         (policy, self.producer.router.dead_letter().filter(|_| policy == Disposition::DeadLetter))
     }
 
-    /// The same, with the record that holds the message if it is held.
+    /// Like [`BatchWriter::unreadable_policy`], but if the policy holds the message, it also
+    /// returns the entry of the destination table where it waits.
     fn place_unreadable(&mut self) -> (Disposition, Option<DestId>) {
         match self.unreadable_policy() {
-            (Disposition::Keep, _) => (Disposition::Keep, Some(self.producer.table.unreadable())),
+            (Disposition::Keep, _) => {
+                (Disposition::Keep, Some(self.producer.destinations.unreadable()))
+            }
             other => other,
         }
     }
 
     /// Holds, drops or dead-letters a message that a transform refuses.
     #[cold]
-    fn refuse_unreadable<M: Message>(
+    fn refuse_unreadable<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
-        mut message: &mut Prepared<'_, M>,
+        mut message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         let (dest, headers) = match self.place_unreadable() {
             (Disposition::Keep, Some(dest)) => {
@@ -276,13 +320,13 @@ impl<'a> BatchWriter<'a> {
             }
             (_, Some(dest)) => {
                 let mut headers = self.dead_letter_headers(route, &message, UNREADABLE);
-                if message.decisions.refused.is_some_and(|it| it.transform == "encode") {
+                if message.decisions.refused.is_some_and(|refusal| refusal.is_encoding) {
                     write_unencoded(&mut headers);
                 }
                 (dest, headers)
             }
             (_, None) => {
-                self.log_first(route, &message, UNREADABLE, true);
+                self.log_first_refusal(route, &message, UNREADABLE, true);
                 self.record((MessageOutcome::Dropped, UNREADABLE), route, &message);
                 return Ok(());
             }
@@ -290,30 +334,40 @@ impl<'a> BatchWriter<'a> {
         self.write(route, message, dest, self.producer.any_partition(dest), &headers)
     }
 
-    /// Handles a message of `size` bytes that was too large to read, by the admission policy.
+    /// Applies the admission policy to a message of `size` bytes that was too large for the source
+    /// to read.
     #[cold]
-    pub fn refuse(&mut self, route: &BoundRoute, message: impl Message, size: usize) {
-        self.refuse_prepared(route, &mut Prepared::unread(route, message), size);
+    pub fn refuse(&mut self, route: &BoundRoute, message: impl SourceMessage, size: usize) {
+        self.refuse_transformed(
+            route,
+            &mut TransformedMessage::untransformed(route, message),
+            size,
+        );
     }
 
-    fn refuse_prepared(&mut self, route: &BoundRoute, mut message: impl Message, size: usize) {
+    fn refuse_transformed(
+        &mut self,
+        route: &BoundRoute,
+        mut message: impl SourceMessage,
+        size: usize,
+    ) {
         let place = match self.producer.unreadable() {
-            Some(dest) => Some((dest, self.producer.any_partition(dest), None)),
+            Some(dest) => Some(MessagePlacement::at(dest, self.producer.any_partition(dest))),
             None => self.admit(route, &mut message),
         };
-        if let Some((dest, choice, _)) = place {
+        if let Some(MessagePlacement { dest, choice, .. }) = place {
             let written = self.producer.refuse(dest, choice, size);
             self.handle_oversized(route, message, written);
         }
     }
 
-    /// As [`BatchWriter::refuse`], for a source that can hold the message itself and so leave the
-    /// destinations free. The source must do that if the result is [`Disposition::Keep`].
+    /// Like [`BatchWriter::refuse`], for a source that can hold the message itself, so that no
+    /// destination is blocked. The source must hold it if the result is [`Disposition::Keep`].
     #[cold]
     pub fn refuse_unrouted(
         &mut self,
         route: &BoundRoute,
-        message: impl Message,
+        message: impl SourceMessage,
         size: usize,
     ) -> Disposition {
         let (disposition, dead_letter) = self.producer.refuse_unrouted();
@@ -325,53 +379,59 @@ impl<'a> BatchWriter<'a> {
         disposition
     }
 
-    /// Appends a message of a source with transforms, or whose destination is new, refused or
-    /// failing.
+    /// The slow path of [`BatchWriter::append`], for a source with transforms or for a destination
+    /// that is new, refused or failing.
     #[inline(never)]
-    fn append_slow<M: Message>(&mut self, route: &BoundRoute, message: M) -> Result<(), M::Error> {
-        self.transformed(route, message, Self::append_prepared)
+    fn append_slow<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        message: M,
+    ) -> Result<(), M::Error> {
+        self.for_each_transformed(route, message, Self::append_transformed)
     }
 
     #[inline(always)]
-    fn append_prepared<M: Message>(
+    fn append_transformed<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
-        mut message: &mut Prepared<'_, M>,
+        mut message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
         if let Some(size) = message.too_large {
-            self.refuse_prepared(route, message, size);
+            self.refuse_transformed(route, message, size);
             return Ok(());
         }
         if message.decisions.refused.is_some() {
             return self.refuse_unreadable(route, message);
         }
         let place = match self.producer.settled(route, &message) {
-            Some((dest, id)) => Some((dest, KeyChoice::Partition(id), None)),
+            Some((dest, id)) => Some(MessagePlacement::at(dest, KeyChoice::Partition(id))),
             None => self.admit(route, &mut message),
         };
         let Some(place) = place else { return Ok(()) };
-        let is_doubtful = self.watch_partition(route, &mut message, place);
-        if is_doubtful || place.2.is_some() {
+        let may_become_dead_letter = self.remember_unverified_partition(route, &mut message, place);
+        if may_become_dead_letter || place.dead_letter.is_some() {
             message.keep_all_columns(&mut self.producer.scratch)?;
         }
         self.write_admitted(route, message, place)
     }
 
-    /// Applies the source's transforms, if any, and passes on each message with its route.
+    /// Applies the source's transforms, if any, and calls `f` with each resulting message and
+    /// its route.
     #[inline]
-    fn transformed<M: Message, E: From<M::Error>>(
+    fn for_each_transformed<M: SourceMessage, E: From<M::Error>>(
         &mut self,
         route: &BoundRoute,
         message: M,
-        mut then: impl FnMut(&mut Self, &BoundRoute, &mut Prepared<'_, M>) -> Result<(), E>,
+        mut f: impl FnMut(&mut Self, &BoundRoute, &mut TransformedMessage<'_, M>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut prepared = Prepared::unread(route, message);
+        let mut prepared = TransformedMessage::untransformed(route, message);
         prepared.prepare(&mut self.producer.scratch, |_, _| {})?;
-        let (mut result, mut has_message) = (Ok(()), !prepared.is_nothing());
+        let (mut result, mut has_message) = (Ok(()), !prepared.is_empty_split());
         while has_message {
-            result = then(self, prepared.route, &mut prepared);
+            result = f(self, prepared.route, &mut prepared);
             if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
-                let cause = || format!("{}: {}", Message::describe(&&mut prepared), why.cause);
+                let cause =
+                    || format!("{}: {}", SourceMessage::describe(&&mut prepared), why.cause);
                 self.producer.outcomes.record(
                     (MessageOutcome::Unreadable, why.transform),
                     1,
@@ -388,23 +448,25 @@ impl<'a> BatchWriter<'a> {
         result
     }
 
-    /// Writes a message where [`BatchWriter::admit`] has placed it.
-    fn write_admitted<M: Message>(
+    /// Writes a message to the place that [`BatchWriter::admit`] chose for it.
+    fn write_admitted<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         message: M,
-        (dest, choice, dead): Placement,
+        MessagePlacement { dest, choice, dead_letter }: MessagePlacement,
     ) -> Result<(), M::Error> {
-        let headers = dead.map(|reason| self.dead_letter_headers(route, &message, reason.as_str()));
+        let headers =
+            dead_letter.map(|reason| self.dead_letter_headers(route, &message, reason.as_str()));
         self.write(route, message, dest, choice, &headers.unwrap_or_default())
     }
 
-    /// Routes a message. A dropped or unmatched one is counted, in `pending` if that is given.
+    /// Routes a message, and counts it if it is dropped or matches no destination. The count goes
+    /// to `pending` if that is given, and otherwise to the producer.
     #[inline]
     fn route(
         &mut self,
         route: &BoundRoute,
-        message: &impl Message,
+        message: &impl SourceMessage,
         pending: Option<&mut Outcomes>,
     ) -> Routed {
         let defaults = self.producer.router.counters.unmatched_default;
@@ -420,66 +482,91 @@ impl<'a> BatchWriter<'a> {
             }
             _ => return routed,
         };
-        pending.unwrap_or(outcomes).record(what, 1, || cause(router, route, message));
+        pending
+            .unwrap_or(outcomes)
+            .record(what, 1, || describe_with_destination(router, route, message));
         routed
     }
 
-    /// Where a message is written. `None`: it is dropped.
-    fn admit(&mut self, route: &BoundRoute, message: &mut impl Message) -> Option<Placement> {
+    /// Routes a message and applies the admission policy. Returns where to write it, or `None` if
+    /// it is dropped.
+    fn admit(
+        &mut self,
+        route: &BoundRoute,
+        message: &mut impl SourceMessage,
+    ) -> Option<MessagePlacement> {
         Some(match self.route(route, &*message, None) {
-            // An open circuit closes by itself, so no operator has to decide about the message.
+            // An open circuit breaker closes by itself, so its messages wait without an operator's
+            // decision.
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, Reason::CircuitOpen) => {
-                (dest, choice, None)
+                MessagePlacement::at(dest, choice)
             }
             Routed::Held(dest, choice, _) => {
                 self.hold(route, dest, message);
-                (dest, choice, None)
+                MessagePlacement::at(dest, choice)
             }
             Routed::Unmatched(dest) => {
                 self.hold(route, dest, message);
-                (dest, self.producer.any_partition(dest), None)
+                MessagePlacement::at(dest, self.producer.any_partition(dest))
             }
-            Routed::DeadLetter(dest, why) => (dest, self.producer.any_partition(dest), Some(why)),
+            Routed::DeadLetter(dest, why) => MessagePlacement {
+                dest,
+                choice: self.producer.any_partition(dest),
+                dead_letter: Some(why),
+            },
             Routed::Dropped(why) => {
-                self.log_first(route, message, why.map_or("no_destination", Reason::as_str), true);
+                self.log_first_refusal(
+                    route,
+                    message,
+                    why.map_or("no_destination", Reason::as_str),
+                    true,
+                );
                 return None;
             }
         })
     }
 
-    /// Describes a message that asks for a partition before the topic's partitions are known, in
-    /// case it is refused later. Returns whether it is likely to become a dead letter then.
+    /// Handles a message that asks for a partition by id before the topic's partition count is
+    /// known. Its description is kept, so that it can be named if the partition turns out not to
+    /// exist. Returns whether it is likely to become a dead letter.
     #[inline]
-    fn watch_partition(
+    fn remember_unverified_partition(
         &mut self,
         route: &BoundRoute,
-        message: &mut impl Message,
-        (dest, choice, _): Placement,
+        message: &mut impl SourceMessage,
+        MessagePlacement { dest, choice, .. }: MessagePlacement,
     ) -> bool {
         let KeyChoice::Later(PartitionRequest::Id(partition)) = choice else { return false };
         let routing = &self.producer.plan.routing;
         let is_likely = partition >= routing.topic_defaults.partitions_count;
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);
-        if self.producer.refused.wants(dest, partition, is_likely) {
+        if self.producer.refused.should_describe(dest, partition, is_likely) {
             let (batch, (id, _)) = (self.producer.batches(), message.identity());
             let (description, mut origin) = (describe(route, message), Vec::new());
             write_origin(&mut origin, route, message);
-            let row = Unverified { dest, partition, batch, id, description, origin };
+            let row = UnverifiedRow { dest, partition, batch, id, description, origin };
             self.producer.refused.push(row);
         }
         is_likely && policy == Disposition::DeadLetter
     }
 
-    fn hold(&mut self, route: &BoundRoute, dest: DestId, message: &mut impl Message) {
+    fn hold(&mut self, route: &BoundRoute, dest: DestId, message: &mut impl SourceMessage) {
         message.mark_held();
         self.producer.name_kept(dest, || describe(route, message).to_string());
     }
 
-    /// Logs the first message that is dropped or dead-lettered for a reason at a destination.
-    fn log_first(&mut self, route: &BoundRoute, message: &impl Message, why: &str, drops: bool) {
+    /// Logs a dropped or dead-lettered message, if it is the first one with this reason and
+    /// destination.
+    fn log_first_refusal(
+        &mut self,
+        route: &BoundRoute,
+        message: &impl SourceMessage,
+        why: &str,
+        drops: bool,
+    ) {
         let Producer { router, refused, .. } = &mut *self.producer;
         if refused.is_first(why, router.meant(route, message)) {
-            self.producer.tell(remark(why, &describe(route, message), drops));
+            self.producer.tell(first_refusal_line(why, &describe(route, message), drops));
         }
     }
 
@@ -487,20 +574,21 @@ impl<'a> BatchWriter<'a> {
         &mut self,
         what: (MessageOutcome, &'static str),
         route: &BoundRoute,
-        message: &impl Message,
+        message: &impl SourceMessage,
     ) {
         let Producer { router, outcomes, .. } = &mut *self.producer;
-        outcomes.record(what, 1, || cause(router, route, message));
+        outcomes.record(what, 1, || describe_with_destination(router, route, message));
     }
 
-    /// The user headers of a dead letter: the reason, the intended destination and the row.
+    /// Counts and logs a dead letter, and returns its user headers: the reason, the intended
+    /// destination and the row's description.
     fn dead_letter_headers(
         &mut self,
         route: &BoundRoute,
-        message: &impl Message,
+        message: &impl SourceMessage,
         reason: &'static str,
     ) -> Vec<u8> {
-        self.log_first(route, message, reason, false);
+        self.log_first_refusal(route, message, reason, false);
         self.record((MessageOutcome::DeadLettered, reason), route, message);
         let (stream, topic) = self.producer.router.meant(route, message);
         let mut headers = Vec::new();
@@ -508,12 +596,12 @@ impl<'a> BatchWriter<'a> {
         describe(route, message).write_headers(&mut headers);
         write_source(&mut headers, &self.producer.plan, reason);
         write_origin(&mut headers, route, message);
-        write_unmapped(&mut headers, (&*self.producer.plan, route), message.request_headers());
+        write_unmapped(&mut headers, &self.producer.plan, route, message.request_headers());
         headers
     }
 
     #[inline(always)] // keeps the decoded message in registers
-    fn write<M: Message>(
+    fn write<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         mut message: M,
@@ -544,23 +632,29 @@ impl<'a> BatchWriter<'a> {
     }
 
     #[inline(always)]
-    fn stamp(&mut self, message: &mut impl Message) -> Option<Stamp> {
-        let once = self.producer.once.as_mut()?;
+    fn stamp(&mut self, message: &mut impl SourceMessage) -> Option<MessageStamp> {
+        let exactly_once = self.producer.exactly_once.as_mut()?;
         if message.has_opaque_headers() {
-            once.handle_unstamped();
+            exactly_once.handle_unstamped();
             return None;
         }
-        Some(Stamp { tag: once.tag(), position: message.position() })
+        Some(MessageStamp { tag: exactly_once.tag(), position: message.position() })
     }
 
-    /// Holds a message that fits no frame, or writes a dead letter that names it.
+    /// Handles a message that exceeds the frame limit as `how` says: holds it, counts it as
+    /// dropped, or writes a dead letter with its key.
     #[cold]
-    fn handle_oversized(&mut self, route: &BoundRoute, mut message: impl Message, how: Written) {
+    fn handle_oversized(
+        &mut self,
+        route: &BoundRoute,
+        mut message: impl SourceMessage,
+        how: Written,
+    ) {
         if let Written::Held(dest) = how {
             self.hold(route, dest, &mut message);
         }
         if how == Written::Dropped {
-            self.log_first(route, &message, Reason::TooLarge.as_str(), true);
+            self.log_first_refusal(route, &message, Reason::TooLarge.as_str(), true);
             self.record((MessageOutcome::Dropped, Reason::TooLarge.as_str()), route, &message);
         }
         if let Written::DeadLetter(dest, size) = how {
@@ -573,7 +667,8 @@ impl<'a> BatchWriter<'a> {
             if let Some(stamp) = self.stamp(&mut message) {
                 stamp.write(&mut headers, 0);
             }
-            // A key and a few hundred bytes of headers fit any frame.
+            // The dead letter has only a key and a few hundred bytes of headers, so it always fits
+            // a frame.
             let Ok(_) = self.producer.add(label, copy_of(&message.key(), &headers));
         }
     }
@@ -589,9 +684,14 @@ fn destination(routed: Routed) -> Option<DestId> {
     }
 }
 
-/// Names a message, the values that routed it, and the destination that they gave.
+/// Describes a message for an operator, with the values that routed it and the destination that
+/// they selected.
 #[cold]
-fn cause(router: &Router, route: &BoundRoute, message: &impl Message) -> String {
+fn describe_with_destination(
+    router: &Router,
+    route: &BoundRoute,
+    message: &impl SourceMessage,
+) -> String {
     let (description, (stream, topic)) = (describe(route, message), router.meant(route, message));
     match stream.is_empty() && topic.is_empty() {
         true => description.to_string(),
@@ -600,7 +700,7 @@ fn cause(router: &Router, route: &BoundRoute, message: &impl Message) -> String 
 }
 
 #[cold]
-fn describe(route: &BoundRoute, message: &impl Message) -> Description {
+fn describe(route: &BoundRoute, message: &impl SourceMessage) -> RowDescriptionText {
     let values = message.routed_field().unwrap_or_else(|| route.columns.describe(message));
-    Description { row: message.describe(), values }
+    RowDescriptionText { row: message.describe(), values }
 }

@@ -9,8 +9,8 @@ use super::{bound_source, routing_source, texts};
 use crate::config::RoutedPlan;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::transform::{Outcome, Prepared, Scratch};
-use crate::fanout::writer::Message;
+use crate::fanout::transform::{TransformBuffers, TransformOutcome, TransformedMessage};
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 use crate::workers::http::fuzz::request;
@@ -38,7 +38,7 @@ impl Columns for Post<'_> {
     }
 }
 
-impl Message for Post<'_> {
+impl SourceMessage for Post<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -107,11 +107,11 @@ pub(crate) fn delete(value: &mut Value, path: &[&str]) {
 
 /// The payloads that are not refused. Nothing is left of one that is.
 fn messages(route: &BoundRoute, data: &[u8]) -> Vec<Vec<u8>> {
-    let mut scratch = Scratch::default();
-    let Ok(mut it) = Prepared::new(route, Post(data), &mut scratch, |_, _| {});
-    let (mut all, mut has_message) = (Vec::new(), !it.is_nothing());
+    let mut scratch = TransformBuffers::default();
+    let Ok(mut it) = TransformedMessage::new(route, Post(data), &mut scratch, |_, _| {});
+    let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
     while has_message {
-        let payload = Message::payload(&&mut it).unwrap_or_default().to_vec();
+        let payload = SourceMessage::payload(&&mut it).unwrap_or_default().to_vec();
         if it.decisions.refused.is_some() {
             assert_eq!(payload, b"null");
         } else {
@@ -126,11 +126,17 @@ fn messages(route: &BoundRoute, data: &[u8]) -> Vec<Vec<u8>> {
 fn routed_by(data: &[u8]) -> Option<Vec<u8>> {
     let mut found = None;
     ROUTE.with(|route| {
-        let _ = Prepared::new(route, Post(data), &mut Scratch::default(), |_, outcome| {
-            if let Outcome::Mapped(value) | Outcome::Unmapped(value) = outcome {
-                found = Some(value.text.to_vec());
-            }
-        });
+        let _ = TransformedMessage::new(
+            route,
+            Post(data),
+            &mut TransformBuffers::default(),
+            |_, outcome| {
+                if let TransformOutcome::Mapped(value) | TransformOutcome::Unmapped(value) = outcome
+                {
+                    found = Some(value.text.to_vec());
+                }
+            },
+        );
     });
     found
 }

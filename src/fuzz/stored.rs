@@ -12,7 +12,7 @@ use crate::coordination::record::of_entry;
 use crate::coordination::values::MemberInfo;
 use crate::coordination::{Header, Key, Record, Unit};
 use crate::fanout::admission::judge;
-use crate::fanout::dead_letter::Letter;
+use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::iggy_wire::build::encode_header;
 use crate::ops::dead_letters::progress;
 use crate::statefile::format;
@@ -118,13 +118,13 @@ fn table_source() -> RoutedPlan {
 pub(super) fn letters(data: &[u8]) -> bool {
     let mut parts = data.splitn(2, |byte| *byte == b'\n');
     let (payload, headers) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let letter = Letter::parse(payload, headers);
+    let letter = DeadLetterMessage::parse(payload, headers);
     assert!(headers.starts_with(letter.own_headers));
     if letter.reason().is_some() {
         // A replayed message that is refused again keeps its own headers.
         let mut again = letter.own_headers.to_vec();
         encode_header(&mut again, "tidegate_reason", "unknown");
-        assert_eq!(Letter::parse(payload, &again).own_headers, letter.own_headers);
+        assert_eq!(DeadLetterMessage::parse(payload, &again).own_headers, letter.own_headers);
     }
     let mut is_accepted = progress::fuzz(data);
     LETTER_PLANS.with(|plans| {

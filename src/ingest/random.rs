@@ -19,7 +19,7 @@ use super::source::{
 use crate::batch::Uuid;
 use crate::config::{RandomPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
@@ -179,7 +179,7 @@ impl Columns for Generated {
     }
 }
 
-impl Message for Generated {
+impl SourceMessage for Generated {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {

@@ -22,7 +22,7 @@ use super::{route_mapping, text};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, DeliveryPlan};
-use crate::fanout::dead_letter::Letter;
+use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::user_headers;
 use crate::status::outcomes::printable;
@@ -142,7 +142,7 @@ impl DeadLetterTopic {
 
     /// Whether the letter names another source as its writer.
     fn is_foreign(&self, message: &MessageView<'_>) -> bool {
-        let letter = Letter::parse(message.payload, message.user_headers);
+        let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
         let source = letter.source().or_else(|| header(message, "tidegate.source"));
         source.is_some_and(|it| *it != *self.source)
     }
@@ -155,7 +155,7 @@ fn header<'a>(message: &MessageView<'a>, key: &str) -> Option<&'a str> {
 
 /// The fields that `list` and `show` share. A mirror writes other headers than a routed source.
 fn summary(partition: u32, message: &MessageView<'_>) -> Value {
-    let letter = Letter::parse(message.payload, message.user_headers);
+    let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
     let of_mirror = || {
         let [stream, topic, partition, offset] = ["stream", "topic", "partition", "offset"]
             .map(|key| header(message, &format!("tidegate.{key}")));

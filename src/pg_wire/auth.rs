@@ -33,7 +33,7 @@ pub enum ChannelBinding {
 }
 
 /// The credentials and channel data for authentication.
-pub(super) struct Proof<'c> {
+pub(super) struct AuthCredentials<'c> {
     pub user: &'c str,
     pub password: Option<&'c str>,
     pub tls: bool,
@@ -53,13 +53,13 @@ pub(super) enum AuthStep {
 /// The exchange of one connection.
 #[derive(Default)]
 pub(super) struct Auth {
-    state: State,
+    state: AuthState,
     /// Whether SCRAM is bound to the TLS channel.
     bound: bool,
 }
 
 #[derive(Default)]
-enum State {
+enum AuthState {
     #[default]
     Asked,
     PasswordSent,
@@ -71,11 +71,11 @@ enum State {
 impl fmt::Debug for Auth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match &self.state {
-            State::Asked => "asked",
-            State::PasswordSent => "password sent",
-            State::ScramBegun(_) => "SCRAM begun",
-            State::ScramAnswered(_) => "SCRAM answered",
-            State::ServerProven => "server proven",
+            AuthState::Asked => "asked",
+            AuthState::PasswordSent => "password sent",
+            AuthState::ScramBegun(_) => "SCRAM begun",
+            AuthState::ScramAnswered(_) => "SCRAM answered",
+            AuthState::ServerProven => "server proven",
         };
         write!(f, "Auth({state}, bound: {})", self.bound)
     }
@@ -85,25 +85,25 @@ impl Auth {
     /// Handles the body of an 'R' message.
     pub(super) fn request(
         &mut self,
-        proof: &Proof<'_>,
+        proof: &AuthCredentials<'_>,
         body: &[u8],
     ) -> Result<AuthStep, StartupError> {
         let mut reader = Reader::new(body);
         let code = reader.u32("authentication request")?;
         match (code, std::mem::take(&mut self.state)) {
             (0, state) => self.accepted(proof, state),
-            (3, State::Asked) => self.cleartext(proof),
-            (5, State::Asked) => self.md5(proof, reader.array("salt of an md5 request")?),
-            (10, State::Asked) => self.sasl(proof, reader),
-            (11, State::ScramBegun(mut scram)) => {
+            (3, AuthState::Asked) => self.cleartext(proof),
+            (5, AuthState::Asked) => self.md5(proof, reader.array("salt of an md5 request")?),
+            (10, AuthState::Asked) => self.sasl(proof, reader),
+            (11, AuthState::ScramBegun(mut scram)) => {
                 scram.update(reader.rest()).map_err(StartupError::scram)?;
                 let answer = Frame::new(b'p').bytes(scram.message()).end();
-                self.state = State::ScramAnswered(scram);
+                self.state = AuthState::ScramAnswered(scram);
                 Ok(AuthStep::Send(answer))
             }
-            (12, State::ScramAnswered(mut scram)) => {
+            (12, AuthState::ScramAnswered(mut scram)) => {
                 scram.finish(reader.rest()).map_err(StartupError::scram)?;
-                self.state = State::ServerProven;
+                self.state = AuthState::ServerProven;
                 Ok(AuthStep::Continue)
             }
             (3 | 5 | 10 | 11 | 12, _) => Err(StartupError::AuthOutOfTurn { code }),
@@ -111,10 +111,14 @@ impl Auth {
         }
     }
 
-    fn accepted(&self, proof: &Proof<'_>, state: State) -> Result<AuthStep, StartupError> {
+    fn accepted(
+        &self,
+        proof: &AuthCredentials<'_>,
+        state: AuthState,
+    ) -> Result<AuthStep, StartupError> {
         match state {
-            State::Asked | State::PasswordSent | State::ServerProven => {}
-            State::ScramBegun(_) | State::ScramAnswered(_) => {
+            AuthState::Asked | AuthState::PasswordSent | AuthState::ServerProven => {}
+            AuthState::ScramBegun(_) | AuthState::ScramAnswered(_) => {
                 return Err(StartupError::ServerUnproven);
             }
         }
@@ -124,7 +128,7 @@ impl Auth {
         Ok(AuthStep::Accepted)
     }
 
-    fn cleartext(&mut self, proof: &Proof<'_>) -> Result<AuthStep, StartupError> {
+    fn cleartext(&mut self, proof: &AuthCredentials<'_>) -> Result<AuthStep, StartupError> {
         refuse_unbound(proof, "the server asks for the password itself")?;
         if !proof.tls && !proof.cleartext_allowed_without_tls {
             return Err(StartupError::CleartextWithoutTls);
@@ -132,7 +136,11 @@ impl Auth {
         self.send_password(password(proof, "a password in clear")?)
     }
 
-    fn md5(&mut self, proof: &Proof<'_>, salt: [u8; 4]) -> Result<AuthStep, StartupError> {
+    fn md5(
+        &mut self,
+        proof: &AuthCredentials<'_>,
+        salt: [u8; 4],
+    ) -> Result<AuthStep, StartupError> {
         refuse_unbound(proof, "the server asks for an md5 hash")?;
         let password = password(proof, "an md5 hash of the password")?;
         let hash = md5_hash(proof.user.as_bytes(), password.as_bytes(), salt);
@@ -140,12 +148,16 @@ impl Auth {
     }
 
     fn send_password(&mut self, text: &str) -> Result<AuthStep, StartupError> {
-        self.state = State::PasswordSent;
+        self.state = AuthState::PasswordSent;
         Ok(AuthStep::Send(Frame::new(b'p').text(text).end()))
     }
 
-    fn sasl(&mut self, proof: &Proof<'_>, reader: Reader<'_>) -> Result<AuthStep, StartupError> {
-        let offer = Offer::read(reader)?;
+    fn sasl(
+        &mut self,
+        proof: &AuthCredentials<'_>,
+        reader: Reader<'_>,
+    ) -> Result<AuthStep, StartupError> {
+        let offer = SaslOffer::read(reader)?;
         let (mechanism, binding) = choose(proof, &offer)?;
         let password = password(proof, "SCRAM proof of the password")?;
         let scram = Box::new(ScramSha256::new(password.as_bytes(), binding));
@@ -153,22 +165,22 @@ impl Auth {
         let length = u32::try_from(first.len()).unwrap_or(u32::MAX);
         let message = Frame::new(b'p').text(mechanism).u32(length).bytes(first).end();
         self.bound = mechanism == SCRAM_SHA_256_PLUS;
-        self.state = State::ScramBegun(scram);
+        self.state = AuthState::ScramBegun(scram);
         Ok(AuthStep::Send(message))
     }
 }
 
 /// The mechanisms of a SASL request.
 #[derive(Default)]
-struct Offer {
+struct SaslOffer {
     scram: bool,
     scram_plus: bool,
     names: Vec<String>,
 }
 
-impl Offer {
-    fn read(mut reader: Reader<'_>) -> Result<Offer, StartupError> {
-        let mut offer = Offer::default();
+impl SaslOffer {
+    fn read(mut reader: Reader<'_>) -> Result<SaslOffer, StartupError> {
+        let mut offer = SaslOffer::default();
         loop {
             match reader.text("name of a SASL mechanism")? {
                 "" => return Ok(offer),
@@ -182,7 +194,10 @@ impl Offer {
 
 /// Chooses the mechanism and the channel binding flag: used, unsupported, or supported but not
 /// offered. The last lets the server detect that an attacker removed its offer.
-fn choose(proof: &Proof<'_>, offer: &Offer) -> Result<(&'static str, ScramBinding), StartupError> {
+fn choose(
+    proof: &AuthCredentials<'_>,
+    offer: &SaslOffer,
+) -> Result<(&'static str, ScramBinding), StartupError> {
     if offer.scram_plus && !proof.tls {
         return Err(StartupError::BindingWithoutTls);
     }
@@ -207,14 +222,14 @@ fn choose(proof: &Proof<'_>, offer: &Offer) -> Result<(&'static str, ScramBindin
     }
 }
 
-fn refuse_unbound(proof: &Proof<'_>, why: &'static str) -> Result<(), StartupError> {
+fn refuse_unbound(proof: &AuthCredentials<'_>, why: &'static str) -> Result<(), StartupError> {
     if proof.binding == ChannelBinding::Require {
         return Err(StartupError::Unbound(why));
     }
     Ok(())
 }
 
-fn password<'c>(proof: &Proof<'c>, asked: &'static str) -> Result<&'c str, StartupError> {
+fn password<'c>(proof: &AuthCredentials<'c>, asked: &'static str) -> Result<&'c str, StartupError> {
     proof
         .password
         .filter(|password| !password.is_empty())

@@ -34,13 +34,13 @@ pub use tuple::{Column, Full, Tuple, TupleBuilder, TupleColumns};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("pgoutput message {tag:?} of {length} bytes, at byte {offset}: {problem}")]
 pub struct DecodeError {
-    /// Its first byte; NUL if there is none.
+    /// The message's first byte, or NUL if the message is empty.
     pub tag: char,
-    /// Its length.
+    /// The message's length in bytes.
     pub length: usize,
     /// The offset at which decoding failed.
     pub offset: usize,
-    /// The cause.
+    /// What was wrong at that offset.
     pub problem: PgWireError,
 }
 
@@ -51,7 +51,7 @@ pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
     let message = message(&mut reader, streamed);
     match message.and_then(|message| reader.end("message").map(|()| message)) {
         Ok(message) => Ok(message),
-        Err(problem) => Err(failed(data, reader, problem)),
+        Err(problem) => Err(decode_error(data, reader, problem)),
     }
 }
 
@@ -60,7 +60,7 @@ pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
 #[inline]
 pub fn plain_insert(data: &[u8]) -> Option<(u32, Tuple<'_>)> {
     let ([b'I', a, b, c, d, b'N'], tuple) = data.split_first_chunk()? else { return None };
-    Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::whole(tuple)?))
+    Some((u32::from_be_bytes([*a, *b, *c, *d]), Tuple::read_exact(tuple)?))
 }
 
 /// Decodes the start of an Insert, Update or Delete: the transaction id if `streamed`, and the
@@ -72,11 +72,11 @@ pub fn change_head(head: &[u8], streamed: bool) -> Result<(Option<u32>, u32), De
         let xid = streamed.then(|| reader.u32("transaction")).transpose()?;
         Ok((xid, reader.u32("relation")?))
     };
-    read().map_err(|problem| failed(head, reader, problem))
+    read().map_err(|problem| decode_error(head, reader, problem))
 }
 
 #[cold]
-fn failed(data: &[u8], reader: Reader<'_>, problem: PgWireError) -> DecodeError {
+fn decode_error(data: &[u8], reader: Reader<'_>, problem: PgWireError) -> DecodeError {
     let tag = data.first().copied().map_or('\0', char::from);
     let offset = data.len().saturating_sub(reader.rest().len());
     DecodeError { tag, length: data.len(), offset, problem }
@@ -115,11 +115,11 @@ fn message<'a>(reader: &mut Reader<'a>, streamed: bool) -> Result<Message<'a>, P
         b'c' => stream_commit(reader),
         b'A' => stream_abort(reader),
         b'b' => Ok(Message::BeginPrepare(prepared(reader)?)),
-        b'P' => flagged(reader).map(Message::Prepare),
-        b'K' => flagged(reader).map(Message::CommitPrepared),
-        b'p' => flagged(reader).map(Message::StreamPrepare),
+        b'P' => prepared_with_flags(reader).map(Message::Prepare),
+        b'K' => prepared_with_flags(reader).map(Message::CommitPrepared),
+        b'p' => prepared_with_flags(reader).map(Message::StreamPrepare),
         b'r' => rollback(reader),
-        _ => Err(unknown("tag", tag, "a message of pgoutput versions 1 to 4")),
+        _ => Err(unexpected_byte("tag", tag, "a message of pgoutput versions 1 to 4")),
     }
 }
 
@@ -127,7 +127,7 @@ fn insert<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, 
     let relation = reader.u32("relation")?;
     match reader.u8("kind of tuple")? {
         b'N' => Ok(Message::Insert { xid, relation, new: Tuple::read(reader)? }),
-        kind => Err(unknown("kind of tuple", kind, "'N'")),
+        kind => Err(unexpected_byte("kind of tuple", kind, "'N'")),
     }
 }
 
@@ -141,8 +141,8 @@ fn update<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, 
     }
     match kind {
         b'N' => Ok(Message::Update { xid, relation, old, new: Tuple::read(reader)? }),
-        kind if old.is_some() => Err(unknown("kind of the new tuple", kind, "'N'")),
-        kind => Err(unknown("kind of tuple", kind, "'K', 'O' or 'N'")),
+        kind if old.is_some() => Err(unexpected_byte("kind of the new tuple", kind, "'N'")),
+        kind => Err(unexpected_byte("kind of tuple", kind, "'K', 'O' or 'N'")),
     }
 }
 
@@ -151,7 +151,7 @@ fn delete<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, 
     let kind = reader.u8("kind of tuple")?;
     match old_kind(kind) {
         Some(kind) => Ok(Message::Delete { xid, relation, kind, old: Tuple::read(reader)? }),
-        None => Err(unknown("kind of tuple", kind, "'K' or 'O'")),
+        None => Err(unexpected_byte("kind of tuple", kind, "'K' or 'O'")),
     }
 }
 
@@ -176,7 +176,7 @@ fn truncate<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>
     let count = reader.u32("number of relations")?;
     let flags = reader.u8("truncate flags")?;
     if flags & !3 != 0 {
-        return Err(unknown("truncate flags", flags, "cascade 1 and restart 2"));
+        return Err(unexpected_byte("truncate flags", flags, "cascade 1 and restart 2"));
     }
     let relations = RelationIds::read(reader, count)?;
     let (cascade, restart_identity) = (flags & 1 != 0, flags & 2 != 0);
@@ -193,7 +193,7 @@ fn logical<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>,
 }
 
 fn commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
-    unused(reader)?;
+    read_unused_flags(reader)?;
     Ok(Message::Commit {
         commit_lsn: lsn(reader, "commit LSN")?,
         end_lsn: lsn(reader, "end LSN")?,
@@ -203,7 +203,7 @@ fn commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
 
 fn stream_commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     let xid = reader.u32("transaction")?;
-    unused(reader)?;
+    read_unused_flags(reader)?;
     Ok(Message::StreamCommit {
         xid,
         commit_lsn: lsn(reader, "commit LSN")?,
@@ -223,8 +223,8 @@ fn stream_abort<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError>
     Ok(Message::StreamAbort { xid, subxid, abort })
 }
 
-fn flagged<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
-    unused(reader)?;
+fn prepared_with_flags<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
+    read_unused_flags(reader)?;
     prepared(reader)
 }
 
@@ -239,7 +239,7 @@ fn prepared<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
 }
 
 fn rollback<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
-    unused(reader)?;
+    read_unused_flags(reader)?;
     let (at, end_lsn) = (lsn(reader, "prepare's end LSN")?, lsn(reader, "rollback's end LSN")?);
     let (time, rollback_time) = (reader.i64("prepare time")?, reader.i64("rollback time")?);
     let xid = reader.u32("transaction")?;
@@ -253,10 +253,10 @@ fn lsn(reader: &mut Reader<'_>, what: &'static str) -> Result<Lsn, PgWireError> 
 }
 
 /// Reads a flags byte that no protocol version uses.
-fn unused(reader: &mut Reader<'_>) -> Result<(), PgWireError> {
+fn read_unused_flags(reader: &mut Reader<'_>) -> Result<(), PgWireError> {
     match reader.u8("flags")? {
         0 => Ok(()),
-        flags => Err(unknown("flags", flags, "0")),
+        flags => Err(unexpected_byte("flags", flags, "0")),
     }
 }
 
@@ -264,12 +264,12 @@ fn flag(reader: &mut Reader<'_>, what: &'static str) -> Result<bool, PgWireError
     match reader.u8(what)? {
         0 => Ok(false),
         1 => Ok(true),
-        other => Err(unknown(what, other, "0 or 1")),
+        other => Err(unexpected_byte(what, other, "0 or 1")),
     }
 }
 
 #[cold]
-fn unknown(what: &'static str, seen: u8, expected: &'static str) -> PgWireError {
+fn unexpected_byte(what: &'static str, seen: u8, expected: &'static str) -> PgWireError {
     let seen = if seen.is_ascii_graphic() {
         format!("'{}'", char::from(seen))
     } else {

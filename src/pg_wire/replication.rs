@@ -17,47 +17,49 @@ use super::lsn::Lsn;
 use super::query::{Rows, quote_identifier};
 use super::reader::Reader;
 
-/// One CopyData of the server.
+/// The content of one CopyData message from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replication<'a> {
     /// WAL data, as the output plugin wrote it.
     Data {
-        /// Position of the change. Neither unique nor ordered, and 0/0 for some messages.
+        /// The WAL position of the change. Positions can repeat or go backwards, and are 0/0 for
+        /// some messages.
         start: Lsn,
-        /// The server's end of log at that time.
+        /// The end of the server's WAL when it sent the message.
         wal_end: Lsn,
-        /// When it was sent, µs since 2000.
+        /// When the server sent the message, in microseconds since 2000-01-01.
         sent_at: i64,
-        /// The plugin's message.
+        /// The message of the output plugin.
         data: &'a [u8],
     },
     /// A keepalive, which may request a reply.
     Keepalive {
-        /// How far the server has read.
+        /// The WAL position up to which the server has decoded.
         wal_end: Lsn,
-        /// When it was sent, µs since 2000.
+        /// When the server sent the keepalive, in microseconds since 2000-01-01.
         sent_at: i64,
         /// The server disconnects unless it gets a reply soon.
         reply_requested: bool,
     },
 }
 
-/// The length of the header before the plugin's message.
-const DATA_HEAD: usize = 25;
+/// The length of the header that precedes the output plugin's message in WAL data.
+const WAL_DATA_HEADER_LEN: usize = 25;
 
-/// The plugin's message, if this CopyData body holds one.
+/// Returns the output plugin's message, if this CopyData body is WAL data.
 #[inline]
 pub fn change(copy_data_body: &[u8]) -> Option<&[u8]> {
-    match copy_data_body.split_first_chunk::<DATA_HEAD>()? {
+    match copy_data_body.split_first_chunk::<WAL_DATA_HEADER_LEN>()? {
         ([b'w', ..], data) => Some(data),
         _ => None,
     }
 }
 
-/// When the server sent that message, µs since 2000-01-01.
+/// Returns when the server sent this CopyData body, in microseconds since 2000-01-01, if it is WAL
+/// data.
 #[inline]
 pub fn sent_at(copy_data_body: &[u8]) -> Option<i64> {
-    match copy_data_body.first_chunk::<DATA_HEAD>()? {
+    match copy_data_body.first_chunk::<WAL_DATA_HEADER_LEN>()? {
         [b'w', fields @ ..] => fields.last_chunk().copied().map(i64::from_be_bytes),
         _ => None,
     }
@@ -66,7 +68,7 @@ pub fn sent_at(copy_data_body: &[u8]) -> Option<i64> {
 /// Reads the body of a CopyData message.
 #[inline]
 pub fn parse(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
-    match copy_data_body.split_first_chunk::<DATA_HEAD>() {
+    match copy_data_body.split_first_chunk::<WAL_DATA_HEADER_LEN>() {
         Some((head @ [b'w', ..], data)) => {
             let [_, fields @ ..] = head;
             let field = |index: usize| {
@@ -130,7 +132,7 @@ pub fn copy_done() -> [u8; 5] {
     *b"c\0\0\0\x04"
 }
 
-/// The last message of a connection.
+/// The Terminate message, with which a client ends its connection.
 pub fn terminate() -> [u8; 5] {
     *b"X\0\0\0\x04"
 }
@@ -138,12 +140,12 @@ pub fn terminate() -> [u8; 5] {
 /// What a new slot does with the snapshot at its consistent point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlotSnapshot {
-    /// No snapshot.
+    /// The snapshot is discarded.
     #[default]
     Nothing,
-    /// Exported under a name, until this connection's next command.
+    /// The snapshot is exported under a name, and stays valid until this connection's next command.
     Export,
-    /// Used by the current transaction of this connection.
+    /// The current transaction of this connection uses the snapshot.
     Use,
 }
 
@@ -158,7 +160,7 @@ pub struct SlotOptions {
     pub snapshot: SlotSnapshot,
 }
 
-/// Asks for system identifier, timeline and the end of the log.
+/// The command that asks for the server's system identifier, timeline and end of WAL.
 pub fn identify_system() -> &'static str {
     "IDENTIFY_SYSTEM"
 }
@@ -169,8 +171,8 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
     let slot = quote_identifier(slot);
     let plugin = quote_identifier(plugin);
     let temporary = if options.temporary { " TEMPORARY" } else { "" };
-    let named = version >= 150_000;
-    let snapshot = match (options.snapshot, named) {
+    let has_option_list = version >= 150_000;
+    let snapshot = match (options.snapshot, has_option_list) {
         (SlotSnapshot::Nothing, true) => "SNAPSHOT 'nothing'",
         (SlotSnapshot::Export, true) => "SNAPSHOT 'export'",
         (SlotSnapshot::Use, true) => "SNAPSHOT 'use'",
@@ -179,7 +181,7 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
         (SlotSnapshot::Use, false) => "USE_SNAPSHOT",
     };
     let failover = if options.failover && version >= 170_000 { ", FAILOVER true" } else { "" };
-    let (open, close) = if named { ("(", ")") } else { ("", "") };
+    let (open, close) = if has_option_list { ("(", ")") } else { ("", "") };
     format!(
         "CREATE_REPLICATION_SLOT {slot}{temporary} LOGICAL {plugin} \
          {open}{snapshot}{failover}{close}"
@@ -197,8 +199,8 @@ pub fn drop_slot_sql(slot: &str, wait: bool) -> String {
     format!("DROP_REPLICATION_SLOT {}{wait}", quote_identifier(slot))
 }
 
-/// Starts CopyBoth. Values are quoted here; a list of publications is built by
-/// [`publication_list`].
+/// The command that starts streaming from a logical slot. It quotes the option values; use
+/// [`publication_list`] to build a list of publications.
 pub fn start_replication_sql(slot: &str, at: Lsn, options: &[(&str, &str)]) -> String {
     let mut sql = format!("START_REPLICATION SLOT {} LOGICAL {at}", quote_identifier(slot));
     for (index, (name, value)) in options.iter().enumerate() {
@@ -221,7 +223,7 @@ pub fn publication_list(names: &[&str]) -> String {
     quoted.join(",")
 }
 
-/// Asks for the history of a timeline: where it, and those before it, forked off.
+/// The command that asks at which WAL positions a timeline and its ancestors branched off.
 pub fn timeline_history_sql(timeline: u32) -> String {
     format!("TIMELINE_HISTORY {timeline}")
 }
@@ -229,18 +231,18 @@ pub fn timeline_history_sql(timeline: u32) -> String {
 /// The result of IDENTIFY_SYSTEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Unique to the cluster since initdb.
+    /// The identifier that initdb gave the database cluster.
     pub system_id: u64,
-    /// Current timeline.
+    /// The server's current timeline.
     pub timeline: u32,
-    /// End of the log, flushed.
+    /// The position up to which the server has flushed its WAL.
     pub wal_end: Lsn,
-    /// Database of this connection; none on a physical one.
+    /// The database of this connection, or `None` on a physical replication connection.
     pub database: Option<String>,
 }
 
 impl Identity {
-    /// Parses the result.
+    /// Parses the rows that IDENTIFY_SYSTEM returned.
     pub fn read(answer: &[Rows]) -> Result<Identity, PgWireError> {
         const WHAT: &str = "answer to IDENTIFY_SYSTEM";
         let row = OneRow::of(answer, WHAT)?;
@@ -263,7 +265,7 @@ pub struct SlotCreated {
 }
 
 impl SlotCreated {
-    /// Parses the result.
+    /// Parses the rows that CREATE_REPLICATION_SLOT returned.
     pub fn read(answer: &[Rows]) -> Result<SlotCreated, PgWireError> {
         let row = OneRow::of(answer, "answer to CREATE_REPLICATION_SLOT")?;
         Ok(SlotCreated {
@@ -273,12 +275,12 @@ impl SlotCreated {
     }
 }
 
-/// Where a timeline ended: its successor forked off there.
+/// The point at which a timeline ended and its successor branched off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fork {
     /// The timeline that ended.
     pub timeline: u32,
-    /// The first position that is not on it.
+    /// The first WAL position that does not belong to that timeline.
     pub at: Lsn,
 }
 
@@ -304,7 +306,7 @@ pub fn read_timeline_history(answer: &[Rows]) -> Result<Vec<Fork>, PgWireError> 
     Ok(forks)
 }
 
-/// The only row of an answer, by column name.
+/// The single row of a command's result, with access by column name.
 struct OneRow<'r> {
     rows: &'r Rows,
     row: &'r [Option<String>],

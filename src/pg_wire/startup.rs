@@ -16,12 +16,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub use super::auth::ChannelBinding;
-use super::auth::{Auth, AuthStep, Proof};
+use super::auth::{Auth, AuthCredentials, AuthStep};
 use super::error::{Notice, PgWireError, ServerError};
 use super::frame::Frame;
 use super::query::MOST_NOTICES;
 use super::reader::Reader;
 pub use super::startup_error::StartupError;
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::pg_wire_startup::*;
 use crate::secret::Secret;
 
 /// Session settings that override the defaults of the role and the database.
@@ -49,7 +52,7 @@ pub const PINNED_SETTINGS: &[(&str, &str)] = &[
 
 /// The TLS mode. The driver verifies certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SslWish {
+pub enum StartupSslMode {
     /// No TLS. Unix sockets always use this mode.
     #[default]
     Disable,
@@ -77,7 +80,7 @@ pub struct StartupConfig {
     /// Shown in `pg_stat_activity`.
     pub application_name: String,
     /// TLS.
-    pub ssl: SslWish,
+    pub ssl: StartupSslMode,
     /// Whether SCRAM is tied to the TLS channel.
     pub channel_binding: ChannelBinding,
     /// Send a cleartext password without TLS on request, which is safe on a Unix socket.
@@ -165,7 +168,7 @@ pub struct Startup {
     /// libpq's `options`. The server applies them first, so `settings` override them.
     options: String,
     settings: &'static [(&'static str, &'static str)],
-    phase: Phase,
+    phase: StartupPhase,
     /// Whether this is the second attempt, with the opposite TLS choice.
     second: bool,
     /// Why the first attempt failed.
@@ -179,7 +182,7 @@ pub struct Startup {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum StartupPhase {
     Fresh,
     AskedForTls,
     Handshake,
@@ -204,7 +207,7 @@ impl Startup {
             config,
             options: String::new(),
             settings: PINNED_SETTINGS,
-            phase: Phase::Fresh,
+            phase: StartupPhase::Fresh,
             second: false,
             earlier: None,
             tls: false,
@@ -232,15 +235,15 @@ impl Startup {
         self.cancel_key = None;
         self.notices.clear();
         match self.config.ssl {
-            SslWish::Direct => {
-                self.phase = Phase::Handshake;
+            StartupSslMode::Direct => {
+                self.phase = StartupPhase::Handshake;
                 Step::StartTls
             }
-            SslWish::Disable => self.start_session(),
-            SslWish::Allow if !self.second => self.start_session(),
-            SslWish::Prefer if self.second => self.start_session(),
-            SslWish::Allow | SslWish::Prefer | SslWish::Require => {
-                self.phase = Phase::AskedForTls;
+            StartupSslMode::Disable => self.start_session(),
+            StartupSslMode::Allow if !self.second => self.start_session(),
+            StartupSslMode::Prefer if self.second => self.start_session(),
+            StartupSslMode::Allow | StartupSslMode::Prefer | StartupSslMode::Require => {
+                self.phase = StartupPhase::AskedForTls;
                 Step::Send(Frame::untagged().u32(SSL_REQUEST).end())
             }
         }
@@ -249,18 +252,18 @@ impl Startup {
     /// Handles the one-byte response to SSLRequest. `extra_bytes` is true if more data came with
     /// it.
     pub fn ssl_answer(&mut self, byte: u8, extra_bytes: bool) -> Result<Step, StartupError> {
-        if self.phase != Phase::AskedForTls {
+        if self.phase != StartupPhase::AskedForTls {
             return Err(StartupError::OutOfTurn("an answer to SSLRequest"));
         }
-        self.phase = Phase::Ended;
+        self.phase = StartupPhase::Ended;
         match byte {
             b'S' | b'N' if extra_bytes => Err(StartupError::Injected),
             b'S' => {
-                self.phase = Phase::Handshake;
+                self.phase = StartupPhase::Handshake;
                 Ok(Step::StartTls)
             }
             b'N' => match self.config.ssl {
-                SslWish::Prefer => Ok(self.start_session()),
+                StartupSslMode::Prefer => Ok(self.start_session()),
                 _ => Err(StartupError::TlsRefused { earlier: self.earlier.take() }),
             },
             // The error text is not shown, because the peer is not authenticated yet.
@@ -279,8 +282,8 @@ impl Startup {
 
     /// The handshake failed for a reason other than a lost connection.
     pub fn tls_failed(&mut self, reason: &str) -> Result<Step, StartupError> {
-        self.phase = Phase::Ended;
-        if self.config.ssl == SslWish::Prefer && !self.second {
+        self.phase = StartupPhase::Ended;
+        if self.config.ssl == StartupSslMode::Prefer && !self.second {
             return Ok(self.other_way(format!("TLS failed: {reason}")));
         }
         Err(StartupError::Tls { reason: reason.to_owned(), earlier: self.earlier.take() })
@@ -289,14 +292,15 @@ impl Startup {
     /// The next message of the server.
     pub fn message(&mut self, tag: u8, body: &[u8]) -> Result<Step, StartupError> {
         let step = match self.phase {
-            Phase::Authentication => self.authenticating(tag, body),
-            Phase::Settling => self.settling(tag, body),
-            Phase::Fresh | Phase::AskedForTls | Phase::Handshake | Phase::Ended => {
-                Err(StartupError::OutOfTurn("a message"))
-            }
+            StartupPhase::Authentication => self.authenticating(tag, body),
+            StartupPhase::Settling => self.settling(tag, body),
+            StartupPhase::Fresh
+            | StartupPhase::AskedForTls
+            | StartupPhase::Handshake
+            | StartupPhase::Ended => Err(StartupError::OutOfTurn("a message")),
         };
         if step.is_err() {
-            self.phase = Phase::Ended;
+            self.phase = StartupPhase::Ended;
         }
         step
     }
@@ -315,7 +319,7 @@ impl Startup {
     }
 
     fn start_session(&mut self) -> Step {
-        self.phase = Phase::Authentication;
+        self.phase = StartupPhase::Authentication;
         let config = &self.config;
         let mut settings = vec![("user", config.user.as_str()), ("database", &config.database)];
         if config.replication {
@@ -336,7 +340,7 @@ impl Startup {
     fn authenticating(&mut self, tag: u8, body: &[u8]) -> Result<Step, StartupError> {
         match tag {
             b'R' => {
-                let proof = Proof {
+                let proof = AuthCredentials {
                     user: &self.config.user,
                     password: self.config.password.as_ref().map(Secret::expose),
                     tls: self.tls,
@@ -348,7 +352,7 @@ impl Startup {
                     AuthStep::Send(bytes) => Step::Send(bytes),
                     AuthStep::Continue => Step::Continue,
                     AuthStep::Accepted => {
-                        self.phase = Phase::Settling;
+                        self.phase = StartupPhase::Settling;
                         Step::Continue
                     }
                 })
@@ -372,7 +376,7 @@ impl Startup {
                 self.cancel_key = Some(key.to_vec());
             }
             b'Z' => {
-                self.phase = Phase::Ended;
+                self.phase = StartupPhase::Ended;
                 self.info.tls = self.tls;
                 let version = self.info.parameters.get("server_version").map(String::as_str);
                 self.info.version_num = version_number(version.unwrap_or_default())?;
@@ -428,9 +432,9 @@ impl Startup {
     /// unless the server is out of connections or not ready.
     fn refused(&mut self, error: ServerError) -> Result<Step, StartupError> {
         let other_way = match self.config.ssl {
-            SslWish::Allow => !self.tls,
-            SslWish::Prefer => self.tls,
-            SslWish::Disable | SslWish::Require | SslWish::Direct => false,
+            StartupSslMode::Allow => !self.tls,
+            StartupSslMode::Prefer => self.tls,
+            StartupSslMode::Disable | StartupSslMode::Require | StartupSslMode::Direct => false,
         };
         let busy = error.code.starts_with("53") || error.code.starts_with("57");
         if other_way && !self.second && !busy {
@@ -440,11 +444,11 @@ impl Startup {
     }
 
     fn other_way(&mut self, reason: String) -> Step {
-        let with_tls = self.config.ssl == SslWish::Allow;
+        let with_tls = self.config.ssl == StartupSslMode::Allow;
         let tried = if with_tls { "without TLS" } else { "with TLS" };
         self.earlier = Some(format!("{tried}: {reason}"));
         self.second = true;
-        self.phase = Phase::Ended;
+        self.phase = StartupPhase::Ended;
         Step::Reconnect { with_tls }
     }
 }

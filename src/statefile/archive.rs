@@ -16,7 +16,7 @@ use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, OpaqueState,
     RoutedTable, SourceState, StateFile, UnfinishedState,
 };
-use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
+use crate::batch::{CaptureStatus, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
 /// Version 7 adds the snapshots of slots, and their tables with a list of columns.
 #[derive(Archive, Serialize, Deserialize)]
@@ -385,22 +385,22 @@ impl Stored<LastMessage> for Last {
     }
 }
 
-impl Stored<Custody> for Kept {
-    fn store(custody: &Custody) -> Kept {
+impl Stored<CaptureStatus> for Kept {
+    fn store(custody: &CaptureStatus) -> Kept {
         match *custody {
-            Custody::Captured => Kept::Captured,
-            Custody::Succeeded(at) => Kept::Succeeded(at),
-            Custody::Disputed => Kept::Disputed,
-            Custody::Released => Kept::Released,
+            CaptureStatus::Captured => Kept::Captured,
+            CaptureStatus::Succeeded(at) => Kept::Succeeded(at),
+            CaptureStatus::Disputed => Kept::Disputed,
+            CaptureStatus::Released => Kept::Released,
         }
     }
 
-    fn load(self) -> Custody {
+    fn load(self) -> CaptureStatus {
         match self {
-            Kept::Captured => Custody::Captured,
-            Kept::Succeeded(at) => Custody::Succeeded(at),
-            Kept::Disputed => Custody::Disputed,
-            Kept::Released => Custody::Released,
+            Kept::Captured => CaptureStatus::Captured,
+            Kept::Succeeded(at) => CaptureStatus::Succeeded(at),
+            Kept::Disputed => CaptureStatus::Disputed,
+            Kept::Released => CaptureStatus::Released,
         }
     }
 }

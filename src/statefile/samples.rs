@@ -6,7 +6,7 @@ use super::{
     CaptureCounters, CaptureState, Counters, FeedState, LastMessage, LsnGap, RoutedTable,
     SourceState, UnfinishedState,
 };
-use crate::batch::{Custody, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
+use crate::batch::{CaptureStatus, DeltaPiece, Fingerprint, Gap, KnownTable, Repeat, TopicName};
 
 /// A feed with a distinct value in every field.
 pub(super) fn full_feed() -> FeedState {
@@ -110,9 +110,14 @@ pub(super) fn full_capture() -> CaptureState {
     }
 }
 
-/// One table for each `Custody` variant.
+/// One table for each `CaptureStatus` variant.
 fn known_tables(since: u64) -> Vec<KnownTable> {
-    let all = [Custody::Captured, Custody::Succeeded(!since), Custody::Disputed, Custody::Released];
+    let all = [
+        CaptureStatus::Captured,
+        CaptureStatus::Succeeded(!since),
+        CaptureStatus::Disputed,
+        CaptureStatus::Released,
+    ];
     let table = |(oid, custody)| KnownTable {
         oid,
         schema: "public".into(),

@@ -27,7 +27,7 @@ use tidegate::pg_wire::replication::{
     start_replication_sql, status_update, terminate, timeline_history_sql,
 };
 use tidegate::pg_wire::startup::{
-    ChannelBinding, ServerInfo, SslWish, Startup, StartupConfig, StartupError, Step,
+    ChannelBinding, ServerInfo, Startup, StartupConfig, StartupError, StartupSslMode, Step,
 };
 use tidegate::pg_wire::{Lsn, Notice, ServerError};
 
@@ -46,7 +46,7 @@ struct Session {
     collector: Collector,
 }
 
-fn config(user: &str, ssl: SslWish) -> StartupConfig {
+fn config(user: &str, ssl: StartupSslMode) -> StartupConfig {
     StartupConfig {
         user: user.to_owned(),
         database: "postgres".to_owned(),
@@ -184,7 +184,7 @@ impl Session {
 }
 
 fn superuser(pg: &Postgres, replication: bool) -> Session {
-    let config = StartupConfig { replication, ..config("postgres", SslWish::Disable) };
+    let config = StartupConfig { replication, ..config("postgres", StartupSslMode::Disable) };
     log_in(pg, config, None).expect("a session")
 }
 
@@ -207,7 +207,7 @@ fn every_kind_of_password_opens_the_session_and_wrong_ones_do_not() {
         "host all clear 127.0.0.1/32 password",
         "hostssl all nothing 127.0.0.1/32 trust",
     ]);
-    let plain = |user: &str| log_in(&pg, config(user, SslWish::Disable), None);
+    let plain = |user: &str| log_in(&pg, config(user, StartupSslMode::Disable), None);
     for user in ["postgres", "md5_role", "scram"] {
         let mut session = plain(user).expect(user);
         assert_eq!(session.value("SELECT current_user").as_deref(), Some(user));
@@ -221,7 +221,7 @@ fn every_kind_of_password_opens_the_session_and_wrong_ones_do_not() {
         }
     }
     let secured = |user: &str, channel_binding| {
-        let config = StartupConfig { channel_binding, ..config(user, SslWish::Require) };
+        let config = StartupConfig { channel_binding, ..config(user, StartupSslMode::Require) };
         log_in(&pg, config, Some(&ca))
     };
     for binding in [ChannelBinding::Require, ChannelBinding::Prefer, ChannelBinding::Disable] {
@@ -232,13 +232,13 @@ fn every_kind_of_password_opens_the_session_and_wrong_ones_do_not() {
     assert!(matches!(unbound, Some(StartupError::Unbound(_))), "{unbound:?}");
     // Refused without TLS, and the other way round.
     for (user, ssl, tls) in
-        [("nothing", SslWish::Allow, true), ("postgres", SslWish::Prefer, false)]
+        [("nothing", StartupSslMode::Allow, true), ("postgres", StartupSslMode::Prefer, false)]
     {
         assert_eq!(log_in(&pg, config(user, ssl), Some(&ca)).expect(user).info.tls, tls);
     }
     for user in ["md5_role", "scram"] {
         let wrong = Some("wrong".into());
-        let config = StartupConfig { password: wrong, ..config(user, SslWish::Disable) };
+        let config = StartupConfig { password: wrong, ..config(user, StartupSslMode::Disable) };
         match log_in(&pg, config, None).err() {
             Some(StartupError::Refused { error, .. }) => assert!(error.is("28P01"), "{error}"),
             other => panic!("{user}: {other:?}"),

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use crate::batch::SourceKey;
-use crate::fanout::stamp::Stamp;
+use crate::fanout::stamp::MessageStamp;
 use crate::sabotage::{IN_UNIT_TEST, UnitSabotage};
 
 use crate::sim::REGRESSIONS;
@@ -56,7 +56,7 @@ pub fn judge(world: &mut World, source: &str, topic: (&str, &str), partitions: u
     }
     let mut ids = BTreeSet::new();
     for found in (0..partitions).flat_map(|partition| world.clusters[WEST].read(topic, partition)) {
-        let stamp = Stamp::read(&found.headers).expect("a stamp");
+        let stamp = MessageStamp::read(&found.headers).expect("a stamp");
         let is_new = ids.insert((found.id, stamp.position));
         assert!(is_new, "{source} sent {:#x} to {topic:?} twice, and did not say so", found.id);
     }

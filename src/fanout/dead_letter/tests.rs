@@ -29,7 +29,8 @@ fn route(routing: &str, headers: &[(&str, &str)]) -> Result<String, String> {
     for (key, value) in [reason].into_iter().chain(others).chain(&usual) {
         encode_header(&mut encoded, key, value);
     }
-    let routed = Letter::parse(ROW.as_bytes(), &encoded).route(&config.routed[0].delivery);
+    let routed =
+        DeadLetterMessage::parse(ROW.as_bytes(), &encoded).route(&config.routed[0].delivery);
     routed.map(|(to, request)| format!("{to} {request:?}")).map_err(str::to_owned)
 }
 
@@ -73,7 +74,8 @@ fn an_mqtt_message_follows_its_subscription_before_its_source() {
         for (key, value) in [("mqtt.topic", topic), (REASON, "circuit_open")] {
             encode_header(&mut headers, key, value);
         }
-        let (to, _) = Letter::parse(b"1", &headers).route(&config.routed[0].delivery).unwrap();
+        let (to, _) =
+            DeadLetterMessage::parse(b"1", &headers).route(&config.routed[0].delivery).unwrap();
         assert_eq!(to.to_string(), expected);
     }
 }
@@ -95,8 +97,9 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         encode_header(&mut request, "x-kind", "login");
         reason_headers(&mut headers, "unknown", b"s", b"rest");
         write_source(&mut headers, plan, "unknown");
-        write_unmapped(&mut headers, (plan.as_ref(), &route), &request);
-        let (to, _) = Letter::parse(br#"{"kind":"login"}"#, &headers).route(plan).unwrap();
+        write_unmapped(&mut headers, &plan, &route, &request);
+        let (to, _) =
+            DeadLetterMessage::parse(br#"{"kind":"login"}"#, &headers).route(plan).unwrap();
         assert_eq!(to.to_string(), "s/logins", "{selector}");
     }
 }
@@ -107,12 +110,12 @@ fn damaged_headers_yield_a_prefix_of_themselves() {
     for key in ["own", REASON, "also own", REASON, SOURCE] {
         encode_header(&mut headers, key, "value");
     }
-    let own = Letter::parse(b"", &headers).own_headers;
+    let own = DeadLetterMessage::parse(b"", &headers).own_headers;
     assert_eq!(user_headers(own).count(), 3);
     for _ in 0..10_000 {
         let mut damaged = headers[..rng.usize(1..=headers.len())].to_vec();
         let at = rng.usize(..damaged.len());
         damaged[at] = rng.u8(..);
-        assert!(damaged.starts_with(Letter::parse(b"", &damaged).own_headers));
+        assert!(damaged.starts_with(DeadLetterMessage::parse(b"", &damaged).own_headers));
     }
 }

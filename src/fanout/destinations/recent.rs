@@ -1,8 +1,8 @@
 //! A cache in front of the destination table, for names of typical length. Names are stored inline
 //! as a few words, so a lookup follows no pointer and makes no call.
 //!
-//! Records are never removed, so no entry goes stale. Names that hash to the same entry evict each
-//! other, which at worst costs one table lookup per row.
+//! Destinations are never removed, so nothing goes stale. Names that hash to the same entry evict
+//! each other, which at worst costs one table lookup per row.
 
 use std::cell::Cell;
 

@@ -9,8 +9,8 @@ use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableN
 use crate::config::{Dialect, Sample, Selector};
 use crate::fanout::admission::truncated_header;
 use crate::fanout::route::Columns;
-use crate::fanout::transform::{Outcome, refusal, without_fields};
-use crate::fanout::writer::Message;
+use crate::fanout::transform::{TransformOutcome, refusal, without_fields};
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
 
@@ -19,7 +19,7 @@ const IDENTITY: (u128, u64) = (1, 0);
 
 /// A sample as a message.
 #[derive(Clone, Copy)]
-pub(super) struct SampleMessage<'a> {
+pub(super) struct ExplainedMessage<'a> {
     /// The text of each column.
     pub columns: &'a [Option<String>],
     pub payload: &'a str,
@@ -33,13 +33,13 @@ pub(super) fn encode_headers(headers: &[(String, String)]) -> Vec<u8> {
     encoded
 }
 
-impl Columns for SampleMessage<'_> {
+impl Columns for ExplainedMessage<'_> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.columns.get(index)?.as_deref().map(str::as_bytes)
     }
 }
 
-impl Message for SampleMessage<'_> {
+impl SourceMessage for ExplainedMessage<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -149,34 +149,44 @@ pub(super) fn not_json(rows: &RowFormat<'_>, row: &Map<String, Value>) -> Option
 }
 
 /// One step of an explanation.
-pub(super) fn describe(plan: &DeliveryPlan, transform: &Transform, outcome: Outcome<'_>) -> String {
+pub(super) fn describe(
+    plan: &DeliveryPlan,
+    transform: &Transform,
+    outcome: TransformOutcome<'_>,
+) -> String {
     let [field, key] = transform.selectors().map(|it| it.map(ToString::to_string));
     let (field, key) = (field.unwrap_or_default(), key.unwrap_or_default());
     let missing = || super::missing_words(plan.routing.on_missing_destination);
     let words = match outcome {
-        Outcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),
-        Outcome::Unmapped(value) => {
+        TransformOutcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),
+        TransformOutcome::Unmapped(value) => {
             let has_default = plan.routing.default.is_some();
             let then = if has_default { "it goes to the default".to_owned() } else { missing() };
             format!("{field} is {value}, which is not in the mapping: {then}")
         }
-        Outcome::NoValue if matches!(transform.selectors(), [Some(Selector::Header(_)), _]) => {
+        TransformOutcome::NoValue
+            if matches!(transform.selectors(), [Some(Selector::Header(_)), _]) =>
+        {
             format!("{field} is absent: {}", missing())
         }
-        Outcome::NoValue => {
+        TransformOutcome::NoValue => {
             format!("the payload has no string, number or boolean at {field}: {}", missing())
         }
-        Outcome::Key(Some(value)) => format!("{key} is {value}, which is the partition key"),
-        Outcome::Key(None) => format!("{key} gives no partition key"),
-        Outcome::Split(count) => format!("the array has {count} element(s), each a message"),
-        Outcome::Unreadable(why) => match transform {
+        TransformOutcome::Key(Some(value)) => {
+            format!("{key} is {value}, which is the partition key")
+        }
+        TransformOutcome::Key(None) => format!("{key} gives no partition key"),
+        TransformOutcome::Split(count) => {
+            format!("the array has {count} element(s), each a message")
+        }
+        TransformOutcome::Unreadable(why) => match transform {
             Transform::Route(_) => format!("{why}: {}", missing()),
             Transform::Encode(_) => format!("{why}, and is refused"),
             _ if refusal(plan, transform, why).is_some() => format!("{why}, and is refused"),
             _ => format!("{why}, and stays as it is"),
         },
-        Outcome::Rewritten => "the payload is changed".to_owned(),
-        Outcome::Unchanged => "the payload stays as it is".to_owned(),
+        TransformOutcome::Rewritten => "the payload is changed".to_owned(),
+        TransformOutcome::Unchanged => "the payload stays as it is".to_owned(),
     };
     format!("transforms.{}: {words}", transform.name())
 }

@@ -39,7 +39,7 @@ use super::group::{Groups, Label};
 use super::partition::PartitionRequest;
 use super::queues::{PartitionQueues, QueueId, QueueOptions, SendBounds};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
-use super::transform::Scratch;
+use super::transform::TransformBuffers;
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, KeyEncoding};
 use crate::iggy_wire::Reply;
@@ -48,21 +48,21 @@ use crate::iggy_wire::grants::Right;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 use crate::time::Millis;
 
-/// The accumulator and sender of one feed.
+/// Collects the messages of one feed into batches, and decides which request to send next.
 #[derive(Debug)]
 pub struct Producer {
     pub(super) plan: Arc<DeliveryPlan>,
-    pub(super) table: Destinations,
+    pub(super) destinations: Destinations,
     pub(crate) router: Router,
     pub(crate) outcomes: Outcomes,
     pub(super) refused: RefusedRows,
     pub(super) groups: Groups,
     pub(super) queues: PartitionQueues,
     lookups: TopicLookups,
-    /// Set by the feed, which saves its state.
-    pub(crate) once: Option<Box<ExactlyOnce>>,
+    /// The state of `exactly_once`, if it is enabled. The feed creates and saves it.
+    pub(crate) exactly_once: Option<Box<ExactlyOnce>>,
     log: NoticeLog,
-    pub(super) scratch: Scratch,
+    pub(super) scratch: TransformBuffers,
     acked_messages: u64,
     acked_bytes: u64,
 }
@@ -71,7 +71,7 @@ impl Producer {
     pub(crate) fn with_plan(plan: Arc<DeliveryPlan>) -> Producer {
         let routing = &plan.routing;
         let admission = &routing.admission;
-        let mut table = Destinations::new(admission.max_destinations, routing.breaker);
+        let mut destinations = Destinations::new(admission.max_destinations, routing.breaker);
         let concurrent = admission.max_concurrent_destinations as usize;
         let max_bytes = plan.max_batch_bytes as usize;
         let options = QueueOptions {
@@ -83,16 +83,16 @@ impl Producer {
             by_id: routing.partition_key_encoding == KeyEncoding::PartitionId,
         };
         Producer {
-            router: Router::with_plan(plan.clone(), &mut table),
-            table,
+            router: Router::with_plan(plan.clone(), &mut destinations),
+            destinations,
             groups: Groups::new(max_bytes, concurrent == 1),
             queues: PartitionQueues::new(options),
             lookups: TopicLookups::new(plan.clone()),
-            once: None,
+            exactly_once: None,
             log: NoticeLog::default(),
             outcomes: Outcomes::default(),
             refused: RefusedRows::default(),
-            scratch: Scratch::default(),
+            scratch: TransformBuffers::default(),
             acked_messages: 0,
             acked_bytes: 0,
             plan,
@@ -101,24 +101,24 @@ impl Producer {
 
     /// Begins to look up or create every destination that the plan names.
     pub fn start(&mut self, now: Millis) {
-        self.lookups.start(now, &self.table);
+        self.lookups.start(now, &self.destinations);
     }
 
-    /// Whether the lookups of [`Producer::start`] have finished or timed out. A destination that is
-    /// not ready is logged, and retried when a message is routed to it.
+    /// Whether the lookups that [`Producer::start`] began have finished or timed out. A destination
+    /// that is not ready by then is logged, and looked up again when a message is routed to it.
     pub fn is_warm(&mut self, now: Millis) -> bool {
         let (lookups, mut cx) = self.lookups(now);
         lookups.is_warm(&mut cx)
     }
 
-    /// The route of a relation version: see [`Router::bind`].
+    /// Computes the route for one version of a table; see [`Router::bind`].
     pub fn bind(
         &mut self,
         schema: &str,
         name: &str,
         columns: &[(&str, bool)],
     ) -> Result<BoundRoute, RouteError> {
-        self.router.bind(&mut self.table, schema, name, columns)
+        self.router.bind(&mut self.destinations, schema, name, columns)
     }
 
     /// The routing columns of each table, which the source saves with its position.
@@ -126,57 +126,60 @@ impl Producer {
         self.router.routed()
     }
 
-    /// Restores the saved result of [`Producer::routed`].
+    /// Restores the routing columns that were saved from [`Producer::routed`].
     pub fn remember(&mut self, tables: impl IntoIterator<Item = ((String, String), Vec<String>)>) {
         self.router.remember(tables);
     }
 
-    /// See [`Router::forget`].
+    /// Forgets the routing columns of a schema's tables; see [`Router::forget`].
     pub(crate) fn forget(&mut self, schema: &str) {
         self.router.forget(schema);
     }
 
     /// Routes a row. The caller then adds it, unless it is dropped.
     pub fn route(&mut self, bound: &BoundRoute, row: &impl Columns) -> Routed {
-        self.router.route(&mut self.table, bound, row)
+        self.router.route(&mut self.destinations, bound, row)
     }
 
-    /// See [`Router::settled`].
+    /// The fast path of [`Producer::route`]; see [`Router::settled`].
     #[inline(always)]
     pub fn settled(&self, bound: &BoundRoute, row: &impl Columns) -> Option<(DestId, u32)> {
-        self.router.settled(&self.table, bound, row)
+        self.router.settled(&self.destinations, bound, row)
     }
 
-    /// See [`Router::unreadable`].
+    /// The destination for a message that is too large for the `route` transform; see
+    /// [`Router::unreadable`].
     pub(super) fn unreadable(&mut self) -> Option<DestId> {
-        self.router.unreadable(&mut self.table)
+        self.router.unreadable(&mut self.destinations)
     }
 
     /// The partition for a message without a key.
     pub fn any_partition(&self, dest: DestId) -> KeyChoice {
-        let record = self.table.at(dest);
-        choose(PartitionRequest::Balanced, record.partitions(), record.turn)
+        let entry = self.destinations.at(dest);
+        choose(PartitionRequest::Balanced, entry.partitions(), entry.turn)
     }
 
-    /// Adds a message to the open batch. An error comes from `body`.
+    /// Adds a message to the open batch. `body` writes its payload and headers, and is the only
+    /// source of an error.
     #[inline(always)] // per row, like `Groups::add`
     pub fn add<E>(&mut self, label: Label, body: impl Body<E>) -> Result<Written, E> {
-        match self.groups.add(label, self.table.at(label.dest).most_record, body) {
+        match self.groups.add(label, self.destinations.at(label.dest).most_record, body) {
             Ok(()) => Ok(Written::Added),
             Err(LeftOut::TooLarge(size)) => Ok(self.refuse(label.dest, label.choice, size)),
             Err(LeftOut::Declined(why)) => Err(why),
         }
     }
 
-    /// Applies the admission policy to a message of at least `size` bytes that fits no frame.
+    /// Applies the admission policy to a message of at least `size` bytes that exceeds the frame
+    /// limit.
     #[cold]
     pub fn refuse(&mut self, dest: DestId, choice: KeyChoice, size: usize) -> Written {
-        let most_record = self.table.at(dest).most_record;
+        let most_record = self.destinations.at(dest).most_record;
         self.router.reject(Reason::TooLarge);
-        let record = self.table.at_mut(dest);
-        // The error must describe the first held row, which status names.
-        if record.kept.is_empty() {
-            record.set_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
+        let entry = self.destinations.at_mut(dest);
+        // Status names the first held row, so keep the error that describes that row.
+        if entry.kept.is_empty() {
+            entry.set_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
         }
         match disposition(&self.plan.routing.admission, Reason::TooLarge) {
             Disposition::Drop => Written::Dropped,
@@ -204,29 +207,30 @@ impl Producer {
         self.groups.messages()
     }
 
-    /// The size of the open batch.
+    /// The size of the open batch, in bytes.
     #[inline]
     pub fn open_bytes(&self) -> usize {
         self.groups.bytes()
     }
 
-    /// The open batch should be closed.
+    /// Whether the open batch has reached `max_batch_bytes` and should be closed.
     pub fn is_full(&self) -> bool {
         self.groups.is_full()
     }
 
-    /// Closes the batch, which may be empty: returns its number, counted from 0.
+    /// Closes the open batch, which may be empty, and queues its groups. Returns its number,
+    /// counted from 0.
     pub fn close(&mut self, now: Millis) -> u64 {
         let groups = self.groups.close();
         let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
         touched.sort();
         touched.dedup();
-        let batch = self.queues.submit(now, &self.table, groups);
+        let batch = self.queues.submit(now, &self.destinations, groups);
         for dest in touched {
-            self.table.mark_used(dest);
-            let record = self.table.at_mut(dest);
-            record.turn = record.turn.wrapping_add(1);
-            if record.is_live() && record.facts.is_none() {
+            self.destinations.mark_used(dest);
+            let entry = self.destinations.at_mut(dest);
+            entry.turn = entry.turn.wrapping_add(1);
+            if entry.is_live() && entry.facts.is_none() {
                 self.lookups.request(dest);
             }
         }
@@ -237,43 +241,48 @@ impl Producer {
 
     /// Schedules the periodic lookups of the known topics.
     pub(crate) fn handle_timeout(&mut self, now: Millis) {
-        self.lookups.refresh.handle_timeout(now, &self.table);
+        self.lookups.refresh.handle_timeout(now, &self.destinations);
     }
 
-    /// See [`PartitionQueues::handle_outage`].
+    /// Handles an outage of the destination cluster; see [`PartitionQueues::handle_outage`].
     pub(crate) fn handle_outage(&mut self) {
         self.queues.handle_outage();
     }
 
-    /// A connection to the destination was lost, perhaps in a crash of the server.
+    /// Records that a connection to the destination was lost, which may mean that the server
+    /// crashed.
     pub(crate) fn handle_disconnect(&mut self) {
         self.queues.handle_disconnect();
-        self.once.iter_mut().for_each(|once| once.handle_disconnect());
+        self.exactly_once.iter_mut().for_each(|exactly_once| exactly_once.handle_disconnect());
     }
 
-    /// The queue whose partition the outstanding poll reads.
+    /// The queue of the partition that is being polled to check for lost messages, if any.
     pub(crate) fn polled_queue(&self) -> Option<QueueId> {
         self.lookups.refresh.checked_queue()
     }
 
-    /// The limit that was found for the size of sends, for status.
+    /// Describes the limit on the size of sends that the destination has forced, for status.
     pub(crate) fn send_limit(&self, now: Millis) -> Option<String> {
         self.queues.send_limit().detail(now)
     }
 
-    /// See [`PartitionQueues::refused_message`].
+    /// Describes a message on which the destination closes the connection; see
+    /// [`PartitionQueues::refused_message`].
     pub(crate) fn refused_message(&self) -> Option<String> {
-        self.queues.refused_message(&self.table)
+        self.queues.refused_message(&self.destinations)
     }
 
     /// The next request that is due. Call this only when a connection is available.
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
         self.settle_outside(now);
-        let Producer { lookups, table, queues, log, once, .. } = self;
-        let cx = &mut LookupCtx { now, table, queues, log };
-        lookups.poll_request(cx).or_else(|| match once {
-            Some(once) => once.poll_request(cx, &mut lookups.refresh),
-            None => Some(ProducerRequest::of_send(cx.queues.next(now, cx.table)?, cx.table)),
+        let Producer { lookups, destinations, queues, log, exactly_once, .. } = self;
+        let cx = &mut LookupCtx { now, destinations, queues, log };
+        lookups.poll_request(cx).or_else(|| match exactly_once {
+            Some(exactly_once) => exactly_once.poll_request(cx, &mut lookups.refresh),
+            None => Some(ProducerRequest::of_send(
+                cx.queues.next(now, cx.destinations)?,
+                cx.destinations,
+            )),
         })
     }
 
@@ -285,9 +294,13 @@ impl Producer {
         answer: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) {
-        let Producer { lookups, table, queues, log, once, .. } = self;
-        let (cx, tokens) = (&mut LookupCtx { now, table, queues, log }, &mut lookups.refresh);
-        if once.as_mut().is_some_and(|once| once.handle_reply(cx, tokens, token, &answer)) {
+        let Producer { lookups, destinations, queues, log, exactly_once, .. } = self;
+        let (cx, tokens) =
+            (&mut LookupCtx { now, destinations, queues, log }, &mut lookups.refresh);
+        if exactly_once
+            .as_mut()
+            .is_some_and(|exactly_once| exactly_once.handle_reply(cx, tokens, token, &answer))
+        {
             return;
         }
         match token {
@@ -296,7 +309,7 @@ impl Producer {
                 if lookups.handle_reply(&mut cx, dest, answer, rng) {
                     self.groups.split(dest);
                     self.settle_outside(now);
-                    reset_idle_breaker(&mut self.table, &self.queues, dest);
+                    reset_idle_breaker(&mut self.destinations, &self.queues, dest);
                 }
                 self.apply_changes(now);
             }
@@ -307,17 +320,18 @@ impl Producer {
         }
     }
 
-    /// Every batch below this number is acked, dropped or abandoned.
+    /// The number of the oldest incomplete batch. Every batch below it is acked, dropped or
+    /// abandoned.
     pub fn complete(&self) -> u64 {
         self.queues.complete()
     }
 
-    /// See [`PartitionQueues::delivered_below`].
+    /// The batch number below which all messages for this destination are delivered.
     pub(crate) fn delivered_below(&self, dest: DestId) -> u64 {
         self.queues.delivered_below(dest)
     }
 
-    /// Batches closed so far: the number of the next one.
+    /// The number of batches closed so far, which is also the number of the open batch.
     pub fn batches(&self) -> u64 {
         self.queues.batches()
     }
@@ -327,20 +341,21 @@ impl Producer {
         self.queues.holds(batches)
     }
 
-    /// A topic and its creation time in µs, which together identify the cluster. The topic is that
-    /// of the queue with this number, or else any that was found.
+    /// A topic and its creation time in microseconds, which together identify the destination
+    /// cluster. The topic is that of the queue with this number, or else any topic that has been
+    /// looked up.
     pub fn identity(&self, queue: Option<u32>) -> Option<(TopicName, u64)> {
         let of = |dest| {
-            let record = self.table.at(dest);
-            record.created_at.map(|created_at| (record.topic.clone(), created_at))
+            let entry = self.destinations.at(dest);
+            entry.created_at.map(|created_at| (entry.topic.clone(), created_at))
         };
         match queue.and_then(|queue| self.queues.dest(queue)) {
             Some(dest) => of(dest),
-            None => self.table.all().find_map(|(dest, _)| of(dest)),
+            None => self.destinations.all().find_map(|(dest, _)| of(dest)),
         }
     }
 
-    /// Messages that were acked, and the bytes of their records.
+    /// The number of messages acked so far, and the size of their records in bytes.
     pub fn acked_so_far(&self) -> (u64, u64) {
         (self.acked_messages, self.acked_bytes)
     }
@@ -350,25 +365,25 @@ impl Producer {
         self.groups.room() + self.queues.bytes()
     }
 
-    /// Bytes of messages that are not acked.
+    /// The bytes of all messages that are not acked yet.
     pub fn pending_bytes(&self) -> usize {
         self.groups.bytes() + self.queues.bytes()
     }
 
-    /// Describes a row of the open batch that is held for an operator. Only the first row of each
-    /// batch and destination is recorded.
+    /// Keeps the description of a row in the open batch that is held for an operator, so that
+    /// status can name it. Only the first such row of each batch and destination is kept.
     pub fn name_kept(&mut self, dest: DestId, row: impl FnOnce() -> String) {
-        self.forget_kept(dest);
-        let (batch, kept) = (self.queues.batches(), &mut self.table.at_mut(dest).kept);
+        self.forget_held_rows(dest);
+        let (batch, kept) = (self.queues.batches(), &mut self.destinations.at_mut(dest).kept);
         if kept.back().is_none_or(|(last, _)| *last != batch) {
             kept.push_back((batch, row().into()));
         }
     }
 
     /// Forgets the descriptions of rows that are no longer held.
-    fn forget_kept(&mut self, dest: DestId) {
+    fn forget_held_rows(&mut self, dest: DestId) {
         let complete = self.queues.complete();
-        let kept = &mut self.table.at_mut(dest).kept;
+        let kept = &mut self.destinations.at_mut(dest).kept;
         while kept.pop_front_if(|(batch, _)| *batch < complete).is_some() {}
     }
 
@@ -386,12 +401,12 @@ impl Producer {
         self.queues.bounds = bounds;
     }
 
-    /// See [`PartitionQueues::ready_queues`].
+    /// The number of queues that could send now, counted up to `most`.
     pub(crate) fn ready_queues(&self, most: usize) -> usize {
         self.queues.ready_queues(most)
     }
 
-    /// How many batches may have a send outstanding.
+    /// The send window: how many batches may have a send outstanding at once.
     pub(crate) fn window(&self) -> usize {
         self.plan.max_in_flight_batches as usize * self.queues.bounds.window_factor
     }
@@ -400,56 +415,59 @@ impl Producer {
         self.in_flight() >= self.window()
     }
 
-    /// Requests outstanding.
+    /// The number of sends and topic lookups that await a reply.
     pub fn outstanding(&self) -> usize {
         self.queues.outstanding() + self.lookups.outstanding()
     }
 
-    /// No message is held.
+    /// Whether the producer holds no message, open or queued.
     pub fn is_empty(&self) -> bool {
         self.queues.is_empty() && self.groups.is_empty()
     }
 
-    /// Whether a healthy destination has no messages to send. Always false while rows wait in
-    /// ordered mode, because no new row could overtake them.
+    /// Whether some healthy destination has nothing to send, so that new rows could still be
+    /// delivered. It is false while rows wait in ordered mode, because no new row could overtake
+    /// them.
     pub fn has_idle(&self) -> bool {
         if self.queues.is_ordered() && !self.queues.is_empty() {
             return false;
         }
         let dead_letter = self.router.dead_letter();
-        self.table.all().any(|(dest, record)| {
-            let takes = record.is_live() && record.facts.is_some() && !record.breaker.is_open();
-            takes && Some(dest) != dead_letter && !self.queues.owes(&self.table, dest)
+        self.destinations.all().any(|(dest, entry)| {
+            let takes = entry.is_live() && entry.facts.is_some() && !entry.breaker.is_open();
+            takes && Some(dest) != dead_letter && !self.queues.owes(&self.destinations, dest)
         })
     }
 
-    /// When a pause ends and [`Producer::next`] should be called again.
+    /// The time at which a retry delay ends, and [`Producer::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
-        let lookups = self.lookups.next_timeout(&self.table, self.queues.is_draining());
+        let lookups = self.lookups.next_timeout(&self.destinations, self.queues.is_draining());
         lookups.into_iter().chain(self.queues.wake_at()).min()
     }
 
-    /// Finishes only the partly sent batches: see [`PartitionQueues::drain`].
+    /// Begins an orderly stop, which finishes only the partly sent batches; see
+    /// [`PartitionQueues::drain`].
     pub fn drain(&mut self, until: Millis) {
         self.queues.drain(until);
     }
 
-    /// See [`PartitionQueues::is_half_done`].
+    /// Whether part of an incomplete batch was sent, so that a restart would repeat messages.
     pub fn is_half_done(&self) -> bool {
         self.queues.is_half_done()
     }
 
     /// Abandons every closed batch up to and including `through`.
     pub fn abandon(&mut self, now: Millis, through: u64) {
-        self.queues.abandon(now, &self.table, through);
-        for dest in self.table.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
-            reset_idle_breaker(&mut self.table, &self.queues, dest);
-            self.forget_kept(dest);
+        self.queues.abandon(now, &self.destinations, through);
+        for dest in self.destinations.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
+            reset_idle_breaker(&mut self.destinations, &self.queues, dest);
+            self.forget_held_rows(dest);
         }
     }
 
-    /// Passes `saved` the creation time of each topic that is new or recreated. `saved` returns the
-    /// time that was known before this start. Returns whether any of the two differed.
+    /// Detects topics that were recreated while the daemon was stopped. It calls `saved` with the
+    /// creation time of each topic that was newly found or recreated, and `saved` returns the time
+    /// in the state file. Returns whether any pair differed, so that a save is needed.
     pub fn compare_topics(
         &mut self,
         now: Millis,
@@ -459,34 +477,36 @@ impl Producer {
         lookups.compare(&mut cx, saved)
     }
 
-    /// See [`super::ensure::Ensure::creates_stream`].
+    /// Whether the latest request for this destination creates its stream.
     pub(crate) fn creates_stream(&self, dest: DestId) -> bool {
-        self.table.at(dest).ensure.creates_stream()
+        self.destinations.at(dest).ensure.creates_stream()
     }
 
     /// The state of every destination.
     pub fn destinations(&self) -> Vec<DestinationSnapshot> {
-        DestinationView::all(&self.table, &self.queues).map(DestinationView::snapshot).collect()
+        DestinationView::all(&self.destinations, &self.queues)
+            .map(DestinationView::snapshot)
+            .collect()
     }
 
     /// Totals for metrics.
     pub fn counters(&self) -> ProducerCounters {
-        let records = || self.table.all().map(|(_, record)| record);
+        let records = || self.destinations.all().map(|(_, entry)| entry);
         ProducerCounters {
             routed: self.acked_messages,
-            destinations: self.table.live(),
-            circuits_open: records().map(|record| u32::from(record.breaker.is_open())).sum(),
+            destinations: self.destinations.live(),
+            circuits_open: records().map(|entry| u32::from(entry.breaker.is_open())).sum(),
             rejected: *self.router.counters(),
             created: self.lookups.creation_latency().clone(),
-            lost_tails: records().map(|record| record.counters.lost_tails).sum(),
+            lost_tails: records().map(|entry| entry.counters.lost_tails).sum(),
         }
     }
 
-    /// The problems that hold messages, with the destination of the oldest batch first. A lost tail
-    /// is reported for `degraded_after`.
+    /// The problems that hold messages up, starting with the destination of the oldest batch. A
+    /// loss of acked messages is included for the duration of `degraded_after`.
     pub fn troubles(&self, now: Millis) -> Vec<DestinationError> {
         let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
-        for view in DestinationView::all(&self.table, &self.queues) {
+        for view in DestinationView::all(&self.destinations, &self.queues) {
             let lost_at = self.log.lost_tail_at(view.dest);
             let lost = lost_at.is_some_and(|at| now.since(at) < self.plan.degraded_after);
             let Some(error) = view.error(lost) else { continue };
@@ -495,14 +515,14 @@ impl Producer {
         errors
     }
 
-    /// Whether the latest error of `topic` is a request for which the user lacks a grant.
+    /// Whether the latest error of `topic` means that the Iggy user lacks a permission.
     pub(crate) fn is_denied(&self, topic: &TopicName) -> bool {
-        self.table.all().any(|(_, record)| record.is_denied() && record.topic == *topic)
+        self.destinations.all().any(|(_, entry)| entry.is_denied() && entry.topic == *topic)
     }
 
     /// The destination that the oldest incomplete batch waits for.
     pub fn pinned_by(&self) -> Option<&TopicName> {
-        self.queues.pinned_by().map(|dest| &self.table.at(dest).topic)
+        self.queues.pinned_by().map(|dest| &self.destinations.at(dest).topic)
     }
 
     /// Logs a remark, unless the same text was logged before.
@@ -516,15 +536,17 @@ impl Producer {
     }
 
     fn handle_ack(&mut self, now: Millis, queue: QueueId, offset: u64) {
-        let Some(acked) = self.queues.acked(now, &mut self.table, queue, offset) else { return };
+        let Some(acked) = self.queues.acked(now, &mut self.destinations, queue, offset) else {
+            return;
+        };
         self.acked_messages += acked.messages;
         self.acked_bytes += acked.bytes;
-        let record = self.table.at_mut(acked.dest);
-        record.counters.messages += acked.messages;
-        record.counters.bytes += acked.bytes;
-        record.counters.sends += 1;
+        let entry = self.destinations.at_mut(acked.dest);
+        entry.counters.messages += acked.messages;
+        entry.counters.bytes += acked.bytes;
+        entry.counters.sends += 1;
         if let Some((expected, confirmed)) = acked.lost_tail {
-            let topic = &record.topic;
+            let topic = &entry.topic;
             let text = format!(
                 "partition {} of {topic} gave out offset {confirmed}, at least {expected} was \
                  expected: it lost its tail",
@@ -533,11 +555,11 @@ impl Producer {
             let lost = expected.saturating_sub(confirmed).max(1);
             self.outcomes
                 .record((MessageOutcome::Lost, "destination_lost_tail"), lost, || text.clone());
-            self.log.lost_tail(now, acked.dest, record, text);
+            self.log.lost_tail(now, acked.dest, entry, text);
         }
         self.lookups.refresh.schedule_check(self.queues.take_jump());
         if acked.closed {
-            let topic = &self.table.at(acked.dest).topic;
+            let topic = &self.destinations.at(acked.dest).topic;
             self.log.push(Notice::Done(format!("{topic} takes messages again")));
         }
         if let Some((is_warning, text)) = self.queues.take_limit_notice() {
@@ -555,34 +577,36 @@ impl Producer {
         failure: &Failure,
         rng: &mut fastrand::Rng,
     ) {
-        let Some((dest, opened)) = self.queues.failed(now, &mut self.table, queue, failure, rng)
+        let Some((dest, opened)) =
+            self.queues.failed(now, &mut self.destinations, queue, failure, rng)
         else {
             return;
         };
-        let record = self.table.at_mut(dest);
-        // Lost connections are counted by the connection pool.
+        let entry = self.destinations.at_mut(dest);
+        // A lost connection is counted once by the feed, and not for each send on it.
         if *failure != Failure::Lost {
-            let text = failure.describe(Right::Send, &record.topic);
-            record.count_failure(&text, failure.is_denied());
+            let text = failure.describe(Right::Send, &entry.topic);
+            entry.count_failure(&text, failure.is_denied());
         }
         if failure.again() == Again::Looked {
-            record.facts = None;
+            entry.facts = None;
             self.groups.split(dest);
             self.lookups.request(dest);
-            self.queues.refresh(now, &self.table, dest);
+            self.queues.refresh(now, &self.destinations, dest);
         }
         if opened {
-            self.log.breaker_opened(&self.table.at(dest).topic, &self.plan, failure);
+            self.log.breaker_opened(&self.destinations.at(dest).topic, &self.plan, failure);
         }
-        self.queues.refresh(now, &self.table, dest);
-        reset_idle_breaker(&mut self.table, &self.queues, dest);
+        self.queues.refresh(now, &self.destinations, dest);
+        reset_idle_breaker(&mut self.destinations, &self.queues, dest);
     }
 
     fn settle_outside(&mut self, now: Millis) {
         refused::settle_outside(self, now);
     }
 
-    /// Adopts new partition counts between two batches, so that no batch is placed by two counts.
+    /// Adopts changed partition counts. It does so only while the open batch is empty, so that no
+    /// batch is partitioned by two different counts.
     fn apply_changes(&mut self, now: Millis) {
         if self.lookups.refresh.has_changes() && self.groups.is_empty() {
             let (lookups, mut cx) = self.lookups(now);
@@ -591,7 +615,7 @@ impl Producer {
     }
 
     fn lookups(&mut self, now: Millis) -> (&mut TopicLookups, LookupCtx<'_>) {
-        let Producer { lookups, table, queues, log, .. } = self;
-        (lookups, LookupCtx { now, table, queues, log })
+        let Producer { lookups, destinations, queues, log, .. } = self;
+        (lookups, LookupCtx { now, destinations, queues, log })
     }
 }

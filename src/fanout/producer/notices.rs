@@ -11,7 +11,7 @@ use crate::time::Millis;
 /// After this many distinct remarks, further ones are dropped.
 const MAX_REMARKS: usize = 4096;
 
-/// A log message.
+/// A line for the daemon's log, with its severity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// An operation succeeded.
@@ -50,9 +50,9 @@ impl NoticeLog {
     }
 
     /// Counts and logs that a destination has lost messages that it had acked.
-    pub fn lost_tail(&mut self, now: Millis, dest: DestId, record: &mut Destination, text: String) {
-        record.counters.lost_tails += 1;
-        record.set_error(&text);
+    pub fn lost_tail(&mut self, now: Millis, dest: DestId, entry: &mut Destination, text: String) {
+        entry.counters.lost_tails += 1;
+        entry.set_error(&text);
         self.lost_tails.insert(dest, now);
         self.push(Notice::Unusual(text));
     }

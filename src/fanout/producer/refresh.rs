@@ -1,110 +1,116 @@
 //! Looks up the known topics periodically, because no reply to a send shows that partitions were
-//! added. A failed lookup has no effect: the sends find every other problem.
+//! added. A failed lookup is ignored, since the sends reveal every other problem.
 //!
-//! The checks for a lost tail run here too, one at a time: a destination has only one token.
+//! The checks for lost messages ([`super::tail_check`]) run here too, one at a time. They use the
+//! same request token as a destination's lookup, so the two must not overlap.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::tail_check::{TailCheck, Verdict};
+use super::tail_check::{TailCheck, TailVerdict};
 use super::topics::LookupCtx;
 use super::{Notice, ProducerRequest, Token};
 use crate::fanout::Failure;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::ensure::{TopicFacts, durability_problem};
-use crate::fanout::queues::{Jump, QueueId};
+use crate::fanout::queues::{DestinationJump, QueueId};
 use crate::iggy_wire::{Reply, Request};
 use crate::time::Millis;
 
-/// The time between two lookups of a topic, and what each topic adds to it. A feed therefore makes
-/// fewer than 250 lookups a second.
+/// The base interval between two lookups of a topic. Each topic of the feed adds
+/// [`INTERVAL_PER_TOPIC`], so a feed makes fewer than 250 lookups a second.
 const INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_PER_TOPIC: Duration = Duration::from_millis(4);
-/// The most lookups that are outstanding.
-const AT_ONCE: usize = 8;
-/// The most jumps that wait for their check (I5).
+/// The most periodic lookups that may be outstanding at once.
+const MAX_OUTSTANDING_LOOKUPS: usize = 8;
+/// The most jumps in offsets that may wait for their check (I5).
 const MAX_CHECKS: usize = 1 << 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Refresh {
+pub(super) struct TopicRefresh {
     next_at: Option<Millis>,
-    due: Vec<DestId>,
+    due_lookups: Vec<DestId>,
     outstanding: BTreeSet<DestId>,
-    /// Topics with another partition count than the one in use.
-    changed: BTreeMap<DestId, TopicFacts>,
+    /// The topics whose partition count differs from the one in use, with their new metadata.
+    changed_topics: BTreeMap<DestId, TopicFacts>,
     checks: VecDeque<TailCheck>,
     /// The check whose request is outstanding.
-    checking: Option<TailCheck>,
+    running_check: Option<TailCheck>,
     /// Checks that wait for the next round of lookups.
-    postponed: Vec<TailCheck>,
+    postponed_checks: Vec<TailCheck>,
 }
 
-impl Refresh {
+impl TopicRefresh {
     pub fn next_timeout(&self) -> Option<Millis> {
         self.next_at
     }
 
     #[inline]
-    pub fn handle_timeout(&mut self, now: Millis, table: &Destinations) {
+    pub fn handle_timeout(&mut self, now: Millis, destinations: &Destinations) {
         if self.next_at.is_some_and(|at| now < at) {
             return;
         }
-        self.next_at = Some(now + INTERVAL + INTERVAL_PER_TOPIC * table.live());
-        self.checks.extend(self.postponed.drain(..));
-        if self.due.is_empty() {
-            let known = table.all().filter(|(_, record)| record.live_partitions().is_some());
-            self.due.extend(known.map(|(dest, _)| dest));
+        self.next_at = Some(now + INTERVAL + INTERVAL_PER_TOPIC * destinations.live());
+        self.checks.extend(self.postponed_checks.drain(..));
+        if self.due_lookups.is_empty() {
+            let known = destinations.all().filter(|(_, entry)| entry.live_partitions().is_some());
+            self.due_lookups.extend(known.map(|(dest, _)| dest));
         }
     }
 
-    /// Schedules the check of a jump, if there is one.
-    pub fn schedule_check(&mut self, jump: Option<Jump>) {
-        if let Some(jump) = jump.filter(|_| self.checks.len() + self.postponed.len() < MAX_CHECKS) {
+    /// Schedules a check of whether a jump in offsets has lost acked messages.
+    pub fn schedule_check(&mut self, jump: Option<DestinationJump>) {
+        if let Some(jump) =
+            jump.filter(|_| self.checks.len() + self.postponed_checks.len() < MAX_CHECKS)
+        {
             self.checks.push_back(TailCheck::new(jump));
         }
     }
 
     /// The queue whose partition the outstanding check reads.
     pub fn checked_queue(&self) -> Option<QueueId> {
-        self.checking.as_ref().map(|check| check.jump.queue)
+        self.running_check.as_ref().map(|check| check.jump.queue)
     }
 
-    /// Drops the checks of a recreated topic, whose loss is reported already.
+    /// Drops the checks of a recreated topic, because the loss of its messages has been reported
+    /// already.
     pub fn forget_checks(&mut self, dest: DestId) {
         self.checks.retain(|check| check.jump.dest != dest);
-        self.postponed.retain(|check| check.jump.dest != dest);
+        self.postponed_checks.retain(|check| check.jump.dest != dest);
     }
 
-    fn poll_check(&mut self, table: &Destinations) -> Option<ProducerRequest> {
-        while self.checking.is_none() {
+    fn poll_check(&mut self, destinations: &Destinations) -> Option<ProducerRequest> {
+        while self.running_check.is_none() {
             let check = self.checks.pop_front()?;
-            let (dest, record) = (check.jump.dest, table.at(check.jump.dest));
-            if record.facts.is_some() && self.outstanding.insert(dest) {
-                let request = self.checking.insert(check).request(&record.topic);
-                // A reply above the limit closes its connection.
+            let (dest, entry) = (check.jump.dest, destinations.at(check.jump.dest));
+            if entry.facts.is_some() && self.outstanding.insert(dest) {
+                let request = self.running_check.insert(check).request(&entry.topic);
+                // Ask for a separate connection, because a reply that is too large closes the
+                // connection.
                 return Some(ProducerRequest {
                     token: Token::Ensure(dest),
                     request,
                     suspect: true,
                 });
             }
-            self.postponed.push(check);
+            self.postponed_checks.push(check);
         }
         None
     }
 
-    pub fn poll_request(&mut self, table: &Destinations) -> Option<ProducerRequest> {
-        if let Some(request) = self.poll_check(table) {
+    pub fn poll_request(&mut self, destinations: &Destinations) -> Option<ProducerRequest> {
+        if let Some(request) = self.poll_check(destinations) {
             return Some(request);
         }
-        while self.outstanding.len() < AT_ONCE {
-            let dest = self.due.pop()?;
-            let record = table.at(dest);
-            // A topic without facts is being looked up for its messages.
-            if record.facts.is_some() && self.outstanding.insert(dest) {
-                let (stream, topic) = (record.topic.stream.clone(), record.topic.topic.clone());
+        while self.outstanding.len() < MAX_OUTSTANDING_LOOKUPS {
+            let dest = self.due_lookups.pop()?;
+            let entry = destinations.at(dest);
+            // Skip a topic without metadata, because it is already being looked up for its waiting
+            // messages.
+            if entry.facts.is_some() && self.outstanding.insert(dest) {
+                let (stream, topic) = (entry.topic.stream.clone(), entry.topic.topic.clone());
                 let (token, request) = (Token::Ensure(dest), Request::Topic { stream, topic });
-                return Some(ProducerRequest { token, request, suspect: record.is_suspect() });
+                return Some(ProducerRequest { token, request, suspect: entry.is_suspect() });
             }
         }
         None
@@ -114,7 +120,8 @@ impl Refresh {
         self.outstanding.contains(&dest)
     }
 
-    /// Lends a destination's token to a request whose reply does not come here.
+    /// Reserves a destination's request token for a request of `exactly_once`, so that no periodic
+    /// lookup uses it meanwhile.
     pub fn claim(&mut self, dest: DestId) {
         self.outstanding.insert(dest);
     }
@@ -130,15 +137,16 @@ impl Refresh {
         reply: Result<Reply, Failure>,
     ) {
         self.outstanding.remove(&dest);
-        if let Some(check) = self.checking.take_if(|check| check.jump.dest == dest) {
+        if let Some(check) = self.running_check.take_if(|check| check.jump.dest == dest) {
             return self.handle_check(cx, check, reply);
         }
         let Ok(Reply::Topic(Some(info))) = reply else { return };
         let (partitions, created_at) = (info.partitions_count, info.created_at);
-        if partitions > 0 && cx.table.at(dest).partitions().is_some_and(|known| known != partitions)
+        if partitions > 0
+            && cx.destinations.at(dest).partitions().is_some_and(|known| known != partitions)
         {
             let not_durable = durability_problem(&info);
-            self.changed.insert(dest, TopicFacts { partitions, created_at, not_durable });
+            self.changed_topics.insert(dest, TopicFacts { partitions, created_at, not_durable });
         }
     }
 
@@ -148,17 +156,17 @@ impl Refresh {
         mut check: TailCheck,
         reply: Result<Reply, Failure>,
     ) {
-        let (dest, record) = (check.jump.dest, cx.table.at_mut(check.jump.dest));
-        let jump = check.describe(&record.topic);
+        let (dest, entry) = (check.jump.dest, cx.destinations.at_mut(check.jump.dest));
+        let jump = check.describe(&entry.topic);
         match check.handle_reply(cx.now, reply) {
-            Verdict::Next => self.checks.push_front(check),
-            Verdict::Retry => self.postponed.push(check),
-            Verdict::Intact => {}
-            Verdict::Lost => {
+            TailVerdict::Next => self.checks.push_front(check),
+            TailVerdict::Retry => self.postponed_checks.push(check),
+            TailVerdict::Intact => {}
+            TailVerdict::Lost => {
                 let text = format!("{jump}, and the last acked message is gone: it lost its tail");
-                cx.log.lost_tail(cx.now, dest, record, text);
+                cx.log.lost_tail(cx.now, dest, entry, text);
             }
-            Verdict::Unknown(why) => {
+            TailVerdict::Unknown(why) => {
                 let text = format!("{jump}, and acked messages could not be found again: {why}");
                 cx.log.push(Notice::Remark(text));
             }
@@ -166,10 +174,10 @@ impl Refresh {
     }
 
     pub fn has_changes(&self) -> bool {
-        !self.changed.is_empty()
+        !self.changed_topics.is_empty()
     }
 
     pub fn take_changes(&mut self) -> BTreeMap<DestId, TopicFacts> {
-        std::mem::take(&mut self.changed)
+        std::mem::take(&mut self.changed_topics)
     }
 }

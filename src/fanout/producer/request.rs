@@ -6,12 +6,12 @@ use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::queues::{QueueId, Send};
 use crate::iggy_wire::{Reply, Request, SendTo};
 
-/// Matches a reply to its request.
+/// Identifies a request, so that its reply reaches the right destination or queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Token {
     /// The lookup or creation of a destination's topic.
     Ensure(DestId),
-    /// A send.
+    /// A send from this partition queue.
     Send(QueueId),
 }
 
@@ -20,15 +20,16 @@ pub enum Token {
 pub struct ProducerRequest {
     /// The token to pass back with the reply.
     pub token: Token,
-    /// The request.
+    /// The Iggy request to send.
     pub request: Request,
-    /// The destination has failed recently, and a timeout would hurt others on the connection.
+    /// Whether the destination has failed recently. The request then gets its own connection,
+    /// because a timeout would also fail the other requests on it.
     pub suspect: bool,
 }
 
 impl ProducerRequest {
-    pub(super) fn of_send(send: Send, table: &Destinations) -> ProducerRequest {
-        let TopicName { stream, topic } = table.at(send.dest).topic.clone();
+    pub(super) fn of_send(send: Send, destinations: &Destinations) -> ProducerRequest {
+        let TopicName { stream, topic } = destinations.at(send.dest).topic.clone();
         let (to, record) = (SendTo::Partition(send.partition), send.relay);
         let request = Request::Send { stream, topic, to, record };
         ProducerRequest { token: Token::Send(send.lane), request, suspect: send.suspect }

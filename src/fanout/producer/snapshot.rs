@@ -11,24 +11,25 @@ use crate::fanout::destinations::{
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::route::RouteCounters;
 
-/// One destination at one moment.
+/// The state of one destination, as status shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DestinationSnapshot {
     /// The stream and topic.
     pub topic: TopicName,
-    /// Partitions, once known.
+    /// The topic's partition count, once it has been looked up.
     pub partitions: Option<u32>,
-    /// `ready`, `preparing` until the topic is found, or the reason why its messages are held.
+    /// The destination's state: `ready`, `preparing` until the topic is found, or the reason why
+    /// its messages are held.
     pub state: &'static str,
-    /// `closed`, `open` or `half_open`.
+    /// The state of the circuit breaker: `closed`, `open` or `half_open`.
     pub breaker: &'static str,
-    /// Consecutive failures.
+    /// The number of consecutive failed requests.
     pub failures: u32,
-    /// Times the breaker opened.
+    /// How often the circuit breaker has opened.
     pub trips: u64,
-    /// Groups that are queued or outstanding.
+    /// The number of groups that are queued or being sent.
     pub held_groups: u64,
-    /// The size of those groups.
+    /// The bytes of the groups that are queued or being sent.
     pub held_bytes: u64,
     /// Delivery counters.
     pub counters: DestinationCounters,
@@ -41,11 +42,11 @@ pub struct DestinationSnapshot {
 /// Totals for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerCounters {
-    /// Messages acked.
+    /// The number of messages that were acked.
     pub routed: u64,
-    /// Live destinations.
+    /// The number of admitted destinations.
     pub destinations: u32,
-    /// Destinations whose breaker is not closed.
+    /// The number of destinations whose circuit breaker is not closed.
     pub circuits_open: u32,
     /// Messages that were rejected or had no destination.
     pub rejected: RouteCounters,
@@ -65,7 +66,7 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Upper bounds, milliseconds.
+    /// The upper bounds of the buckets, in milliseconds.
     pub const BOUNDS_MS: [u64; 9] = [5, 10, 25, 50, 100, 250, 1_000, 5_000, 30_000];
 
     /// Records a sample.
@@ -80,8 +81,8 @@ impl Latency {
 /// A problem that keeps messages from their destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DestinationError {
-    /// Machine-readable: a [`Reason`], or `no_destination`, `waiting_destination`, `not_durable`,
-    /// `destination_lost_tail`.
+    /// The problem's code: the name of a [`Reason`], `no_destination`, `waiting_destination`,
+    /// `not_durable` or `destination_lost_tail`.
     pub reason: &'static str,
     /// The destination. The names are empty for messages that have none.
     pub topic: TopicName,
@@ -92,73 +93,82 @@ pub struct DestinationError {
 /// Read access to one destination and its queues.
 pub(super) struct DestinationView<'a> {
     pub dest: DestId,
-    pub record: &'a Destination,
-    table: &'a Destinations,
+    pub entry: &'a Destination,
+    destinations: &'a Destinations,
     queues: &'a PartitionQueues,
 }
 
 impl<'a> DestinationView<'a> {
-    pub fn all(table: &'a Destinations, queues: &'a PartitionQueues) -> impl Iterator<Item = Self> {
-        table.all().map(move |(dest, record)| DestinationView { dest, record, table, queues })
+    pub fn all(
+        destinations: &'a Destinations,
+        queues: &'a PartitionQueues,
+    ) -> impl Iterator<Item = Self> {
+        destinations.all().map(move |(dest, entry)| DestinationView {
+            dest,
+            entry,
+            destinations,
+            queues,
+        })
     }
 
     pub fn snapshot(self) -> DestinationSnapshot {
-        let record = self.record;
+        let entry = self.entry;
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
-        let usual = match record.standing {
+        let usual = match entry.standing {
             Standing::Refused(reason) => reason.as_str(),
-            Standing::Nowhere => self.table.why_nowhere(self.dest),
-            Standing::Live if record.facts.is_some() => "ready",
+            Standing::Nowhere => self.destinations.why_nowhere(self.dest),
+            Standing::Live if entry.facts.is_some() => "ready",
             Standing::Live => "preparing",
         };
         DestinationSnapshot {
-            topic: record.topic.clone(),
-            partitions: record.partitions(),
+            topic: entry.topic.clone(),
+            partitions: entry.partitions(),
             state: self.hold_reason().unwrap_or(usual),
-            breaker: record.breaker.as_str(),
-            failures: record.breaker.failures(),
-            trips: record.breaker.trips(),
+            breaker: entry.breaker.as_str(),
+            failures: entry.breaker.failures(),
+            trips: entry.breaker.trips(),
             held_groups,
             held_bytes,
-            counters: record.counters,
+            counters: entry.counters,
             last_error: self.last_error(),
-            not_durable: record.facts.as_ref().and_then(|facts| facts.not_durable.clone()),
+            not_durable: entry.facts.as_ref().and_then(|facts| facts.not_durable.clone()),
         }
     }
 
     /// The latest error, followed by the first row that waits for an operator's decision.
     pub fn last_error(&self) -> Option<Arc<str>> {
-        let (record, complete) = (self.record, self.queues.complete());
-        let Some((_, row)) = record.kept.iter().find(|(batch, _)| *batch >= complete) else {
-            return record.last_error.clone();
+        let (entry, complete) = (self.entry, self.queues.complete());
+        let Some((_, row)) = entry.kept.iter().find(|(batch, _)| *batch >= complete) else {
+            return entry.last_error.clone();
         };
-        let error = record.last_error.as_deref().map(|error| format!("{error}; "));
+        let error = entry.last_error.as_deref().map(|error| format!("{error}; "));
         Some(format!("{}the first that waits is {row}", error.unwrap_or_default()).into())
     }
 
-    /// The problem to report: a recently lost tail, or else whatever holds the messages.
+    /// The problem to report for this destination: a recent loss of acked messages, or else the
+    /// reason why its messages are held.
     pub fn error(&self, has_lost_tail: bool) -> Option<DestinationError> {
         let reason = if has_lost_tail { "destination_lost_tail" } else { self.hold_reason()? };
         let detail = self.last_error().as_deref().unwrap_or_default().to_owned();
-        Some(DestinationError { reason, topic: self.record.topic.clone(), detail })
+        Some(DestinationError { reason, topic: self.entry.topic.clone(), detail })
     }
 
     /// Why the destination's messages are held, if they are.
     pub fn hold_reason(&self) -> Option<&'static str> {
-        let (record, waits) = (self.record, self.queues.waits_for(self.dest));
-        match record.standing {
+        let (entry, waits) = (self.entry, self.queues.waits_for(self.dest));
+        match entry.standing {
             Standing::Refused(reason) => waits.then_some(reason.as_str()),
-            Standing::Nowhere => waits.then_some(self.table.why_nowhere(self.dest)),
-            Standing::Live if record.breaker.is_open() => Some(Reason::CircuitOpen.as_str()),
+            Standing::Nowhere => waits.then_some(self.destinations.why_nowhere(self.dest)),
+            Standing::Live if entry.breaker.is_open() => Some(Reason::CircuitOpen.as_str()),
             Standing::Live => {
-                if let Some(reason) = self.queues.stuck(self.table, self.dest) {
+                if let Some(reason) = self.queues.stuck(self.destinations, self.dest) {
                     return Some(reason.as_str());
                 }
-                if record.is_volatile {
+                if entry.is_volatile {
                     return waits.then_some("not_durable");
                 }
-                let failing = record.facts.is_none() && record.last_error.is_some()
-                    || record.is_held && record.is_denied();
+                let failing = entry.facts.is_none() && entry.last_error.is_some()
+                    || entry.is_held && entry.is_denied();
                 (waits && failing).then_some("waiting_destination")
             }
         }

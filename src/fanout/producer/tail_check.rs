@@ -10,95 +10,99 @@
 
 use crate::batch::TopicName;
 use crate::fanout::Failure;
-use crate::fanout::queues::Jump;
+use crate::fanout::queues::DestinationJump;
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, Verify, record};
 use crate::time::Millis;
 
 /// A check is given up after this many requests without a usable answer (I5).
 const MAX_FAILURES: u32 = 10;
 
-/// The check of one jump.
+/// Finds out whether one jump in a partition's offsets has lost acked messages.
 #[derive(Debug)]
 pub(super) struct TailCheck {
-    pub jump: Jump,
-    step: Step,
+    pub jump: DestinationJump,
+    step: TailCheckStep,
     failures: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum TailCheckStep {
     LastAcked,
     First,
     Retention,
 }
 
-/// The effect of a reply.
+/// What a reply means for a [`TailCheck`].
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum TailVerdict {
     /// Send the next request.
     Next,
     /// Repeat the request later.
     Retry,
     Intact,
     Lost,
-    /// It cannot be told, for this reason.
+    /// The check cannot tell whether messages were lost, for this reason.
     Unknown(String),
 }
 
 impl TailCheck {
-    pub fn new(jump: Jump) -> TailCheck {
-        TailCheck { jump, step: Step::LastAcked, failures: 0 }
+    pub fn new(jump: DestinationJump) -> TailCheck {
+        TailCheck { jump, step: TailCheckStep::LastAcked, failures: 0 }
     }
 
     pub fn request(&self, name: &TopicName) -> Request {
         let TopicName { stream, topic } = name.clone();
         let from = match self.step {
-            Step::LastAcked => PollFrom::Offset(self.jump.last_acked),
-            Step::First => PollFrom::First,
-            Step::Retention => return Request::Topic { stream, topic },
+            TailCheckStep::LastAcked => PollFrom::Offset(self.jump.last_acked),
+            TailCheckStep::First => PollFrom::First,
+            TailCheckStep::Retention => return Request::Topic { stream, topic },
         };
         Request::Poll { stream, topic, partition: self.jump.partition, from, count: 1 }
     }
 
-    pub fn handle_reply(&mut self, now: Millis, reply: Result<Reply, Failure>) -> Verdict {
+    pub fn handle_reply(&mut self, now: Millis, reply: Result<Reply, Failure>) -> TailVerdict {
         let polled = match (self.step, reply) {
-            (Step::LastAcked | Step::First, Ok(Reply::Polled(polled))) => polled,
-            (Step::Retention, Ok(Reply::Topic(Some(info)))) => {
+            (TailCheckStep::LastAcked | TailCheckStep::First, Ok(Reply::Polled(polled))) => polled,
+            (TailCheckStep::Retention, Ok(Reply::Topic(Some(info)))) => {
                 return match info.may_have_removed(now.since(self.jump.acked_at)) {
-                    true => Verdict::Unknown("retention may have removed them".to_owned()),
-                    false => Verdict::Lost,
+                    true => TailVerdict::Unknown("retention may have removed them".to_owned()),
+                    false => TailVerdict::Lost,
                 };
             }
-            // A reply that is too large costs a connection each time.
-            (_, Err(Failure::Malformed(why))) => return Verdict::Unknown(why),
+            // Do not retry, because a reply that is too large would close a connection each time.
+            (_, Err(Failure::Malformed(why))) => return TailVerdict::Unknown(why),
             (_, Err(failure)) => return self.failed(failure.to_string()),
             (_, Ok(_)) => return self.failed("the topic was not found".to_owned()),
         };
-        // A later send is acked, so an empty reply comes from a node that lags or is starting.
+        // A later send has been acked, so the partition is not empty. An empty reply comes from a
+        // node that lags or is starting.
         let Some(found) = first_offset(&polled) else {
             return self.failed("polls return nothing".to_owned());
         };
         let last = self.jump.last_acked;
         self.step = match self.step {
-            _ if found == last => return Verdict::Intact,
-            Step::LastAcked if found > last => Step::First,
-            Step::LastAcked => return self.failed("a poll returns other offsets".to_owned()),
-            // Retention removes the oldest messages first.
-            _ if found < last => return Verdict::Lost,
-            _ => Step::Retention,
+            _ if found == last => return TailVerdict::Intact,
+            TailCheckStep::LastAcked if found > last => TailCheckStep::First,
+            TailCheckStep::LastAcked => {
+                return self.failed("a poll returns other offsets".to_owned());
+            }
+            // An older message still exists. Retention removes the oldest messages first, so it
+            // cannot explain the missing one.
+            _ if found < last => return TailVerdict::Lost,
+            _ => TailCheckStep::Retention,
         };
-        Verdict::Next
+        TailVerdict::Next
     }
 
-    /// The jump in words.
+    /// Describes the jump in offsets for the log.
     pub fn describe(&self, topic: &TopicName) -> String {
-        let Jump { partition, last_acked, next, .. } = self.jump;
+        let DestinationJump { partition, last_acked, next, .. } = self.jump;
         format!("partition {partition} of {topic} went from offset {last_acked} to {next}")
     }
 
-    fn failed(&mut self, why: String) -> Verdict {
+    fn failed(&mut self, why: String) -> TailVerdict {
         self.failures += 1;
-        if self.failures < MAX_FAILURES { Verdict::Retry } else { Verdict::Unknown(why) }
+        if self.failures < MAX_FAILURES { TailVerdict::Retry } else { TailVerdict::Unknown(why) }
     }
 }
 

@@ -409,7 +409,7 @@ fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
 #[test]
 fn a_message_that_fits_no_frame_is_rejected_before_sending() {
     let huge = |producer: &mut Producer| {
-        let dest = producer.table.find(b"s", b"t").unwrap();
+        let dest = producer.destinations.find(b"s", b"t").unwrap();
         let choice = producer.any_partition(dest);
         let label = Label { dest, choice, id: 9, origin_us: 1_000 };
         producer.add(label, copy_of(&vec![0; 64 << 20], b"")).unwrap()

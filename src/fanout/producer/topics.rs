@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::refresh::Refresh;
+use super::refresh::TopicRefresh;
 use super::{Latency, Notice, NoticeLog, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::commit::policy::{doubled, jittered};
@@ -13,32 +13,34 @@ use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destinations};
-use crate::fanout::ensure::{Outcome, Recipe, TopicFacts, topic_options_with};
+use crate::fanout::ensure::{Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::iggy_wire::Reply;
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
 const MAX_DOUBLINGS: u32 = 16;
-/// The longest pause after a failure that is not the destination's, such as a lost connection.
+/// The longest delay before a lookup is retried, if it failed for a reason such as a lost
+/// connection that says nothing about the topic.
 const MAX_TRANSIENT_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct TopicLookups {
     plan: Arc<DeliveryPlan>,
-    pending: BTreeMap<DestId, Lookup>,
+    pending: BTreeMap<DestId, PendingLookup>,
     /// The topic options that the server supports, once queried.
     catalogue: Option<BTreeSet<String>>,
-    /// The deadline of the lookups at the start, while they run.
-    warm_until: Option<Millis>,
+    /// The deadline for the lookups at the feed's start, or `None` once they are over.
+    startup_lookups_until: Option<Millis>,
     creation_latency: Latency,
-    /// Topics with a new creation time, each with whether it was found for the first time.
-    uncompared: Vec<(DestId, bool)>,
-    pub refresh: Refresh,
+    /// The topics whose creation time has not been compared with the state file yet, each with
+    /// whether this is its first lookup.
+    uncompared_topics: Vec<(DestId, bool)>,
+    pub refresh: TopicRefresh,
 }
 
 #[derive(Debug, Default)]
-struct Lookup {
+struct PendingLookup {
     not_before: Millis,
     failures: u32,
     is_outstanding: bool,
@@ -47,22 +49,31 @@ struct Lookup {
 /// The parts of the producer that a lookup affects.
 pub(super) struct LookupCtx<'a> {
     pub now: Millis,
-    pub table: &'a mut Destinations,
+    pub destinations: &'a mut Destinations,
     pub queues: &'a mut PartitionQueues,
     pub log: &'a mut NoticeLog,
 }
 
 impl TopicLookups {
     pub fn new(plan: Arc<DeliveryPlan>) -> TopicLookups {
-        let (pending, catalogue, warm_until, creation_latency, uncompared) = Default::default();
-        let refresh = Refresh::default();
-        TopicLookups { plan, pending, catalogue, warm_until, creation_latency, uncompared, refresh }
+        let (pending, catalogue, startup_lookups_until, creation_latency, uncompared_topics) =
+            Default::default();
+        let refresh = TopicRefresh::default();
+        TopicLookups {
+            plan,
+            pending,
+            catalogue,
+            startup_lookups_until,
+            creation_latency,
+            uncompared_topics,
+            refresh,
+        }
     }
 
-    pub fn start(&mut self, now: Millis, table: &Destinations) {
-        self.warm_until = Some(now + self.plan.routing.startup_prewarm_deadline);
+    pub fn start(&mut self, now: Millis, destinations: &Destinations) {
+        self.startup_lookups_until = Some(now + self.plan.routing.startup_prewarm_deadline);
         for name in self.plan.literals() {
-            if let Some(dest) = table.find(name.stream.as_bytes(), name.topic.as_bytes()) {
+            if let Some(dest) = destinations.find(name.stream.as_bytes(), name.topic.as_bytes()) {
                 self.request(dest);
             }
         }
@@ -80,38 +91,45 @@ impl TopicLookups {
         &self.creation_latency
     }
 
-    /// See [`super::Producer::is_warm`].
+    /// Whether the lookups at the feed's start are over; see [`super::Producer::is_warm`].
     pub fn is_warm(&mut self, cx: &mut LookupCtx<'_>) -> bool {
-        if self.warm_until.take_if(|until| self.pending.is_empty() || cx.now >= *until).is_some() {
+        if self
+            .startup_lookups_until
+            .take_if(|until| self.pending.is_empty() || cx.now >= *until)
+            .is_some()
+        {
             self.pending.retain(|&dest, lookup| {
-                let record = cx.table.at(dest);
-                let why = record.last_error.as_deref().unwrap_or("no answer yet");
-                let text = format!("{} was not ready in time: {why}", record.topic);
+                let entry = cx.destinations.at(dest);
+                let why = entry.last_error.as_deref().unwrap_or("no answer yet");
+                let text = format!("{} was not ready in time: {why}", entry.topic);
                 cx.log.push(Notice::Unusual(text));
                 if !lookup.is_outstanding {
-                    reset_idle_breaker(cx.table, cx.queues, dest);
+                    reset_idle_breaker(cx.destinations, cx.queues, dest);
                 }
                 lookup.is_outstanding || cx.queues.waits_for(dest)
             });
         }
-        self.warm_until.is_none()
+        self.startup_lookups_until.is_none()
     }
 
-    pub fn next_timeout(&self, table: &Destinations, is_draining: bool) -> Option<Millis> {
+    pub fn next_timeout(&self, destinations: &Destinations, is_draining: bool) -> Option<Millis> {
         let idle = self.pending.iter().filter(|(dest, lookup)| {
             !lookup.is_outstanding && !is_draining && !self.refresh.is_outstanding(**dest)
         });
-        let due =
-            idle.map(|(dest, lookup)| match table.at(*dest).breaker.permit(lookup.not_before) {
+        let due = idle.map(|(dest, lookup)| {
+            match destinations.at(*dest).breaker.permit(lookup.not_before) {
                 Permit::At(until) => until,
                 _ => lookup.not_before,
-            });
-        due.chain(self.warm_until).chain(self.refresh.next_timeout().filter(|_| !is_draining)).min()
+            }
+        });
+        due.chain(self.startup_lookups_until)
+            .chain(self.refresh.next_timeout().filter(|_| !is_draining))
+            .min()
     }
 
     pub fn poll_request(&mut self, cx: &mut LookupCtx<'_>) -> Option<ProducerRequest> {
         if !cx.queues.is_draining()
-            && let Some(request) = self.refresh.poll_request(cx.table)
+            && let Some(request) = self.refresh.poll_request(cx.destinations)
         {
             return Some(request);
         }
@@ -124,18 +142,19 @@ impl TopicLookups {
                 || lookup.failures == 0 && cx.queues.drain_needs(now, **dest);
             let is_free = !lookup.is_outstanding && !self.refresh.is_outstanding(**dest);
             let is_due = is_free && lookup.not_before <= now;
-            let permit = cx.table.at(**dest).breaker.permit(now);
+            let permit = cx.destinations.at(**dest).breaker.permit(now);
             is_needed && is_due && matches!(permit, Permit::Yes | Permit::Probe)
         })?;
         lookup.is_outstanding = true;
-        let record = cx.table.at_mut(dest);
-        record.breaker.begin_request(now);
-        let recipe = self.recipe(&record.topic);
-        let request = record.ensure.request_with(now, &recipe, self.plan.segment_size);
-        Some(ProducerRequest { token: Token::Ensure(dest), request, suspect: record.is_suspect() })
+        let entry = cx.destinations.at_mut(dest);
+        entry.breaker.begin_request(now);
+        let topic_spec = self.topic_spec(&entry.topic);
+        let request = entry.ensure.request_with(now, &topic_spec, self.plan.segment_size);
+        Some(ProducerRequest { token: Token::Ensure(dest), request, suspect: entry.is_suspect() })
     }
 
-    /// Returns whether the topic has become ready for messages.
+    /// Handles the reply to a lookup or creation. Returns whether the topic has become ready for
+    /// messages.
     pub fn handle_reply(
         &mut self,
         cx: &mut LookupCtx<'_>,
@@ -151,11 +170,12 @@ impl TopicLookups {
             Some(lookup) if lookup.is_outstanding => lookup.is_outstanding = false,
             _ => return false,
         }
-        let record = cx.table.at_mut(dest);
-        let outcome = record.ensure.answer(cx.now, &self.recipe(&record.topic), reply);
-        // A successful lookup does not show that the destination accepts messages.
+        let entry = cx.destinations.at_mut(dest);
+        let outcome = entry.ensure.answer(cx.now, &self.topic_spec(&entry.topic), reply);
+        // Only failures are reported to the circuit breaker, because a successful lookup does not
+        // show that the topic accepts messages.
         let counts = matches!(outcome, Outcome::Failed { counts: true, .. });
-        let opened = record.breaker.handle_failure(cx.now, counts);
+        let opened = entry.breaker.handle_failure(cx.now, counts);
         match outcome {
             Outcome::Next => {}
             Outcome::Catalogue(known) => {
@@ -168,7 +188,7 @@ impl TopicLookups {
             Outcome::Ready(facts, took) => {
                 if let Some(took) = took {
                     self.creation_latency.add(took);
-                    let (topic, partitions) = (&record.topic, facts.partitions);
+                    let (topic, partitions) = (&entry.topic, facts.partitions);
                     let text = format!("made topic {topic} with {partitions} partitions");
                     cx.log.push(Notice::Done(text));
                 }
@@ -176,41 +196,41 @@ impl TopicLookups {
             }
             Outcome::Failed { why, .. } => {
                 if opened {
-                    cx.log.breaker_opened(&record.topic, &self.plan, &why);
+                    cx.log.breaker_opened(&entry.topic, &self.plan, &why);
                 }
-                record.count_failure(&why, record.ensure.was_denied());
+                entry.count_failure(&why, entry.ensure.was_denied());
                 self.back_off(cx, dest, counts, rng);
             }
         }
         false
     }
 
-    /// Adopts the partition counts that periodic lookups have found. A topic whose groups are
-    /// still placed by an even older count waits for the next lookup.
+    /// Adopts the partition counts that the periodic lookups have found. If a topic still has
+    /// groups from an even earlier count, its change waits for the next lookup.
     pub fn apply_changes(&mut self, cx: &mut LookupCtx<'_>) {
         for (dest, facts) in self.refresh.take_changes() {
             if !cx.queues.is_placed(dest) {
                 continue;
             }
-            let record = cx.table.at_mut(dest);
-            let Some(before) = record.facts.take() else { continue };
-            let (topic, before, now) = (&record.topic, before.partitions, facts.partitions);
+            let entry = cx.destinations.at_mut(dest);
+            let Some(before) = entry.facts.take() else { continue };
+            let (topic, before, now) = (&entry.topic, before.partitions, facts.partitions);
             cx.log.push(Notice::Done(format!("{topic} has {now} partitions now, it had {before}")));
             self.handle_found(cx, dest, facts);
         }
     }
 
-    /// See [`super::Producer::compare_topics`].
+    /// Compares creation times with the state file; see [`super::Producer::compare_topics`].
     pub fn compare(
         &mut self,
         cx: &mut LookupCtx<'_>,
         mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
         let mut has_changed = false;
-        for (dest, is_first) in self.uncompared.drain(..) {
-            let record = cx.table.at(dest);
-            let Some(created_at) = record.created_at else { continue };
-            let before = saved(&record.topic, created_at);
+        for (dest, is_first) in self.uncompared_topics.drain(..) {
+            let entry = cx.destinations.at(dest);
+            let Some(created_at) = entry.created_at else { continue };
+            let before = saved(&entry.topic, created_at);
             has_changed |= before != Some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
                 handle_recreated(cx, dest);
@@ -219,7 +239,8 @@ impl TopicLookups {
         has_changed
     }
 
-    /// Schedules the retry of a failed lookup. After the start, that needs a waiting message.
+    /// Schedules the retry of a failed lookup. Once the feed's start is over, a lookup is retried
+    /// only while a message waits for it.
     fn back_off(
         &mut self,
         cx: &mut LookupCtx<'_>,
@@ -233,59 +254,66 @@ impl TopicLookups {
         let wait = if counts { wait } else { wait.min(MAX_TRANSIENT_PAUSE) };
         lookup.failures = lookup.failures.saturating_add(1);
         lookup.not_before = cx.now + jittered(wait, rng);
-        cx.queues.refresh(cx.now, cx.table, dest);
-        if self.warm_until.is_none() && !cx.queues.waits_for(dest) {
+        cx.queues.refresh(cx.now, cx.destinations, dest);
+        if self.startup_lookups_until.is_none() && !cx.queues.waits_for(dest) {
             self.pending.remove(&dest);
-            reset_idle_breaker(cx.table, cx.queues, dest);
+            reset_idle_breaker(cx.destinations, cx.queues, dest);
         }
     }
 
-    /// Accepts a topic, unless `require_durable` refuses it.
+    /// Records a topic that a lookup has found, and releases its waiting groups. Returns false if
+    /// `require_durable` refuses the topic.
     fn handle_found(&mut self, cx: &mut LookupCtx<'_>, dest: DestId, facts: TopicFacts) -> bool {
-        let before = cx.table.at_mut(dest).created_at.replace(facts.created_at);
+        let before = cx.destinations.at_mut(dest).created_at.replace(facts.created_at);
         if before != Some(facts.created_at) {
-            self.uncompared.push((dest, before.is_none()));
+            self.uncompared_topics.push((dest, before.is_none()));
             if before.is_some() {
                 self.refresh.forget_checks(dest);
                 handle_recreated(cx, dest);
             }
         }
-        let (record, require) = (cx.table.at_mut(dest), self.plan.require_durable);
+        let (entry, require) = (cx.destinations.at_mut(dest), self.plan.require_durable);
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
-            let text = format!("topic {} is not durable: {why}", record.topic);
+            let text = format!("topic {} is not durable: {why}", entry.topic);
             cx.log.remark_once(text.clone());
             if require == RequireDurable::Refuse {
-                record.set_error(&text);
-                record.is_volatile = true;
+                entry.set_error(&text);
+                entry.is_volatile = true;
                 let lookup = self.pending.entry(dest).or_default();
                 lookup.not_before = cx.now + self.plan.max_retry_interval;
                 return false;
             }
         }
-        (record.facts, record.is_volatile) = (Some(facts), false);
+        entry.facts = Some(facts);
+        entry.is_volatile = false;
         self.pending.remove(&dest);
-        cx.queues.resolved(cx.now, cx.table, dest);
-        let record = cx.table.at_mut(dest);
-        record.turn = record.turn.wrapping_add(1);
+        cx.queues.resolved(cx.now, cx.destinations, dest);
+        let entry = cx.destinations.at_mut(dest);
+        entry.turn = entry.turn.wrapping_add(1);
         true
     }
 
-    fn recipe<'a>(&'a self, topic: &'a TopicName) -> Recipe<'a> {
+    fn topic_spec<'a>(&'a self, topic: &'a TopicName) -> TopicSpec<'a> {
         let (defaults, auto_create) = (&self.plan.routing.topic_defaults, self.plan.auto_create);
-        Recipe { topic, defaults, auto_create, catalogue: self.catalogue.as_ref() }
+        TopicSpec { topic, defaults, auto_create, catalogue: self.catalogue.as_ref() }
     }
 }
 
 fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
-    let record = cx.table.at_mut(dest);
-    let text = format!("topic {} was recreated: the messages it had acked are gone", record.topic);
-    cx.log.lost_tail(cx.now, dest, record, text);
+    let entry = cx.destinations.at_mut(dest);
+    let text = format!("topic {} was recreated: the messages it had acked are gone", entry.topic);
+    cx.log.lost_tail(cx.now, dest, entry, text);
     cx.queues.forget_offsets(dest);
 }
 
-/// Closes the breaker of a destination that has no message to probe it with.
-pub(super) fn reset_idle_breaker(table: &mut Destinations, queues: &PartitionQueues, dest: DestId) {
+/// Closes the circuit breaker of a destination that has no waiting message, because no send could
+/// probe it.
+pub(super) fn reset_idle_breaker(
+    destinations: &mut Destinations,
+    queues: &PartitionQueues,
+    dest: DestId,
+) {
     if !queues.waits_for(dest) {
-        table.at_mut(dest).breaker.succeeded();
+        destinations.at_mut(dest).breaker.succeeded();
     }
 }

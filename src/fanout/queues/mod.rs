@@ -14,8 +14,7 @@
 //! * Groups placed by an old partition count are sent before any is placed by the new count.
 //! * A batch is complete when none of its groups remains ([`PartitionQueues::complete`]).
 
-mod ledger;
-mod options;
+mod pending_batches;
 mod place;
 mod queue;
 mod scheduler;
@@ -25,19 +24,19 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
-use self::ledger::Ledger;
-pub use self::options::QueueOptions;
-pub(crate) use self::options::SendBounds;
-use self::place::{PlaceCtx, Placer};
-use self::queue::{Confirmed, Item, Queue, Sealed};
-use self::scheduler::Scheduler;
+use self::pending_batches::PendingBatches;
+use self::place::{GroupPlacer, PlaceCtx};
+use self::queue::{LastAck, MergedRecord, PartitionQueue, QueuedGroup};
+use self::scheduler::QueueScheduler;
 use super::admission::Reason;
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Content, Group, Target};
 use super::partition::{NOWHERE, PartitionRequest};
 use super::send_limit::{Resets, SendLimit};
+use crate::fanout::admission::Disposition;
 use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::iggy_wire::{BatchBuilder, Relay};
 use crate::time::Millis;
@@ -53,50 +52,53 @@ impl QueueId {
     }
 }
 
-/// A record to send.
+/// A record that is ready to be sent to one destination partition.
 #[derive(Clone, Debug)]
 pub struct Send {
-    /// The queue that expects the reply.
+    /// The queue to which the reply belongs.
     pub lane: QueueId,
-    /// The destination.
+    /// The destination's entry in the destination table.
     pub dest: DestId,
-    /// The partition.
+    /// The partition to send to.
     pub partition: u32,
-    /// The record.
+    /// The encoded messages.
     pub relay: Relay,
-    /// The destination has failed recently.
+    /// Whether the destination has failed recently, so that the send should get a connection of its
+    /// own.
     pub suspect: bool,
 }
 
 /// The result of a confirmed send.
 #[derive(Debug)]
 pub struct Acked {
-    /// The destination.
+    /// The destination's entry in the destination table.
     pub dest: DestId,
-    /// The partition.
+    /// The partition that took the messages.
     pub partition: u32,
     /// The number of messages confirmed.
     pub messages: u64,
-    /// The size of their record.
+    /// The size of the confirmed record, in bytes.
     pub bytes: u64,
-    /// The lowest expected offset and the confirmed one, if the destination reused an offset.
+    /// Set if the destination assigned an offset twice and so has lost acked messages: the lowest
+    /// offset that was expected, and the one that it confirmed.
     pub lost_tail: Option<(u64, u64)>,
-    /// The ack closed the circuit breaker.
+    /// Whether this ack closed the destination's circuit breaker.
     pub closed: bool,
     /// The record's buffer, for reuse.
     pub buffer: Option<Vec<u8>>,
 }
 
-/// A partition's offsets jumped ahead across a lost connection, as they do after a crash.
+/// A partition's offsets jumped ahead after a lost connection. A server does that after a crash, in
+/// which it may have lost acked messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Jump {
+pub(crate) struct DestinationJump {
     pub queue: QueueId,
     pub dest: DestId,
     pub partition: u32,
     /// The offset of the last message that was acked before the jump.
     pub last_acked: u64,
     pub acked_at: Millis,
-    /// The offset that was confirmed next.
+    /// The first offset that was confirmed after the jump.
     pub next: u64,
 }
 
@@ -105,10 +107,11 @@ pub(crate) struct Jump {
 pub struct Outside {
     /// The intended destination.
     pub dest: DestId,
-    /// A batch of only this message.
+    /// A record that contains only this message.
     pub message: BatchBuilder,
-    /// The order and the batch of its group.
-    order: u64,
+    /// The sequence number of the group that the message came from.
+    sequence: u64,
+    /// The number of the message's batch.
     batch: u64,
 }
 
@@ -117,23 +120,23 @@ pub struct Outside {
 pub struct PartitionQueues {
     options: QueueOptions,
     pub(crate) bounds: SendBounds,
-    placer: Placer,
-    scheduler: Scheduler,
-    ledger: Ledger,
+    placer: GroupPlacer,
+    scheduler: QueueScheduler,
+    pending_batches: PendingBatches,
     next_batch: u64,
-    last_order: u64,
+    last_sequence: u64,
     outstanding: usize,
-    /// Outstanding sends to destinations with recent failures.
-    suspects: usize,
-    /// No part of this batch or a later one has been sent.
+    /// The number of outstanding sends to destinations that failed recently.
+    suspect_sends: usize,
+    /// The lowest batch number from which on nothing has been sent yet.
     first_unsent: u64,
     drain_until: Option<Millis>,
     limit: SendLimit,
-    /// A change of the limit for the log, and whether it is a warning.
+    /// A log line about a change of the send limit, and whether it is a warning.
     limit_notice: Option<(bool, String)>,
     disconnects: u64,
-    /// The jump that the latest ack has shown.
-    jump: Option<Jump>,
+    /// The jump in offsets that the latest ack revealed, until the producer takes it.
+    jump: Option<DestinationJump>,
 }
 
 impl PartitionQueues {
@@ -143,13 +146,13 @@ impl PartitionQueues {
         PartitionQueues {
             options,
             bounds: SendBounds { merged, split: usize::MAX, window_factor: 1 },
-            placer: Placer::default(),
-            scheduler: Scheduler::new(options.by_id, options.concurrent == 1),
-            ledger: Ledger::default(),
+            placer: GroupPlacer::default(),
+            scheduler: QueueScheduler::new(options.by_id, options.concurrent == 1),
+            pending_batches: PendingBatches::default(),
             next_batch: 0,
-            last_order: 0,
+            last_sequence: 0,
             outstanding: 0,
-            suspects: 0,
+            suspect_sends: 0,
             first_unsent: 0,
             drain_until: None,
             limit: SendLimit::default(),
@@ -159,84 +162,90 @@ impl PartitionQueues {
         }
     }
 
-    /// Takes the groups of a fully admitted batch. Returns the batch's number, counted from 0.
-    pub fn submit(&mut self, now: Millis, table: &Destinations, groups: Vec<Group>) -> u64 {
+    /// Queues the groups of a closed batch. Returns the batch's number, counted from 0.
+    pub fn submit(&mut self, now: Millis, destinations: &Destinations, groups: Vec<Group>) -> u64 {
         let batch = self.next_batch;
         self.next_batch += 1;
         for Group { dest, target, content } in groups {
-            self.last_order += 1;
-            let item = Item { order: self.last_order, batch, content };
-            let (placer, mut cx) = self.placer(now, table, dest);
+            self.last_sequence += 1;
+            let item = QueuedGroup { sequence: self.last_sequence, batch, content };
+            let (placer, mut cx) = self.placer(now, destinations, dest);
             placer.add(&mut cx, item, target);
         }
         batch
     }
 
     /// Queues the groups that waited for the lookup of a destination's topic.
-    pub fn resolved(&mut self, now: Millis, table: &Destinations, dest: DestId) {
-        self.refresh(now, table, dest);
+    pub fn resolved(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
+        self.refresh(now, destinations, dest);
     }
 
     /// Reschedules a destination's queues after a change to its breaker or its topic.
-    pub fn refresh(&mut self, now: Millis, table: &Destinations, dest: DestId) {
-        let (placer, mut cx) = self.placer(now, table, dest);
+    pub fn refresh(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
+        let (placer, mut cx) = self.placer(now, destinations, dest);
         placer.place_waiting(&mut cx);
-        self.scheduler.schedule_dest(now, table, dest);
+        self.scheduler.schedule_dest(now, destinations, dest);
     }
 
-    /// The next send that is due.
-    pub fn next(&mut self, now: Millis, table: &mut Destinations) -> Option<Send> {
-        self.scheduler.handle_timeout(now, table);
+    /// Starts the next send that is due, and returns it.
+    pub fn next(&mut self, now: Millis, destinations: &mut Destinations) -> Option<Send> {
+        self.scheduler.handle_timeout(now, destinations);
         if self.outstanding >= self.options.concurrent {
             return None;
         }
-        let allows_suspect = self.suspects < (self.options.concurrent / 2).max(1);
-        let below = self.first_unsendable(now);
-        let (order, id, _) = self.scheduler.ready().find(|(_, _, queue)| {
+        let allows_suspect = self.suspect_sends < (self.options.concurrent / 2).max(1);
+        let below = self.first_blocked_batch(now);
+        let (sequence, id, _) = self.scheduler.ready().find(|(_, _, queue)| {
             queue.next_batch().is_some_and(|batch| batch < below)
-                && (allows_suspect || !table.at(queue.dest).is_suspect())
+                && (allows_suspect || !destinations.at(queue.dest).is_suspect())
         })?;
-        if self.is_ordered() && self.oldest().is_some_and(|(oldest, _)| oldest < order) {
+        if self.is_ordered() && self.oldest().is_some_and(|(oldest, _)| oldest < sequence) {
             return None;
         }
-        self.begin_send(now, table, id, below)
+        self.begin_send(now, destinations, id, below)
     }
 
-    /// Handles the confirmation of a send. `None` if the queue has no send outstanding.
+    /// Handles the ack of a queue's outstanding send. Returns `None` if the queue has no such send.
     pub fn acked(
         &mut self,
         now: Millis,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         id: QueueId,
         base_offset: u64,
     ) -> Option<Acked> {
-        let sealed = self.end_send(id)?;
+        let merged = self.end_send(id)?;
         let queue = self.scheduler.queue_mut(id)?;
         queue.reset_backoff();
-        let messages = u64::from(sealed.relay.count());
-        let (dest, partition, disconnects) = (queue.dest, queue.sent_to, self.disconnects);
+        let messages = u64::from(merged.relay.count());
+        let (dest, partition, disconnects) =
+            (queue.dest, queue.last_sent_partition, self.disconnects);
         let end = base_offset.saturating_add(messages);
-        let before = queue.confirmed.replace(Confirmed { partition, end, at: now, disconnects });
-        let before = before.filter(|it| it.partition == partition);
-        let lost_tail = before.filter(|it| base_offset < it.end).map(|it| (it.end, base_offset));
-        // Without a lost connection there was no crash, and another producer took the offsets.
-        if let Some(it) = before.filter(|it| base_offset > it.end && it.disconnects < disconnects) {
-            let (last_acked, acked_at, next) = (it.end - 1, it.at, base_offset);
-            self.jump = Some(Jump { queue: id, dest, partition, last_acked, acked_at, next });
+        let before = queue.last_ack.replace(LastAck { partition, end, at: now, disconnects });
+        let before = before.filter(|last| last.partition == partition);
+        let lost_tail =
+            before.filter(|last| base_offset < last.end).map(|last| (last.end, base_offset));
+        // Only a jump after a lost connection suggests a crash. Otherwise another producer has
+        // written the offsets in between.
+        if let Some(last) =
+            before.filter(|last| base_offset > last.end && last.disconnects < disconnects)
+        {
+            let (last_acked, acked_at, next) = (last.end - 1, last.at, base_offset);
+            self.jump =
+                Some(DestinationJump { queue: id, dest, partition, last_acked, acked_at, next });
         }
-        let frame = frame_len(table, dest, &sealed);
+        let frame = frame_len(destinations, dest, &merged);
         queue.resets.handle_ack(frame);
         if let Some(notice) = self.limit.handle_ack(frame) {
             self.limit_notice = Some(notice);
         }
-        let closed = table.at_mut(dest).breaker.succeeded();
-        self.ledger.release(sealed.cost);
-        for batch in sealed.batches {
-            self.ledger.finish(batch);
+        let closed = destinations.at_mut(dest).breaker.succeeded();
+        self.pending_batches.release(merged.cost);
+        for batch in merged.batches {
+            self.pending_batches.finish(batch);
         }
-        self.refresh(now, table, dest);
-        let bytes = sealed.relay.len() as u64;
-        let blob = sealed.relay.into_blob();
+        self.refresh(now, destinations, dest);
+        let bytes = merged.relay.len() as u64;
+        let blob = merged.relay.into_blob();
         let buffer = blob.is_unique().then(|| Vec::from(blob));
         Some(Acked { dest, partition, messages, bytes, lost_tail, closed, buffer })
     }
@@ -246,52 +255,64 @@ impl PartitionQueues {
     pub fn failed(
         &mut self,
         now: Millis,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         id: QueueId,
         failure: &Failure,
         rng: &mut fastrand::Rng,
     ) -> Option<(DestId, bool)> {
-        let sealed = self.end_send(id)?;
+        let merged = self.end_send(id)?;
         let queue = self.scheduler.queue_mut(id)?;
         let dest = queue.dest;
         let mut again = failure.again();
         if *failure == Failure::Lost {
-            let frame = frame_len(table, dest, &sealed);
-            queue.resets.handle_reset(frame, sealed.relay.count());
+            let frame = frame_len(destinations, dest, &merged);
+            queue.resets.handle_reset(frame, merged.relay.count());
             self.limit.handle_reset(now, frame, &queue.resets);
-            // Each attempt also resets the sends that share the connection.
+            // If the server closes the connection on this message, retry slowly, because each
+            // attempt also fails the other sends on that connection.
             again = queue.resets.refused_message().map_or(again, |_| Again::Later);
         }
         queue.back_off(now, again, &self.options, rng);
-        let released = queue.put_back(sealed, |batch| self.ledger.contains(batch));
-        self.ledger.release(released);
-        let opened = table.at_mut(dest).breaker.handle_failure(now, failure.counts());
-        self.refresh(now, table, dest);
+        let released = queue.put_back(merged, |batch| self.pending_batches.contains(batch));
+        self.pending_batches.release(released);
+        let opened = destinations.at_mut(dest).breaker.handle_failure(now, failure.counts());
+        self.refresh(now, destinations, dest);
         Some((dest, opened))
     }
 
     /// The batch and the message count of each group in a queue's outstanding send.
     pub(crate) fn parts(&self, id: QueueId) -> Vec<(u64, u32)> {
-        let sealed = self.scheduler.all()[id.0 as usize].sealed.iter();
-        sealed.flat_map(|it| it.batches.iter().copied().zip(it.counts.iter().copied())).collect()
+        let merged = self.scheduler.all()[id.0 as usize].merged.iter();
+        merged
+            .flat_map(|merged| merged.batches.iter().copied().zip(merged.counts.iter().copied()))
+            .collect()
     }
 
-    /// Takes back a send that was not made. The messages that `has` marks count as delivered.
+    /// Returns a send to its queue without making it. The messages whose flag in `is_delivered` is
+    /// set are already at the destination, and count as delivered.
     pub(crate) fn take_back(
         &mut self,
         now: Millis,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         id: QueueId,
-        has: &[bool],
+        is_delivered: &[bool],
     ) {
-        let sealed = self.end_send(id);
-        let (Some(sealed), Some(queue)) = (sealed, self.scheduler.queue_mut(id)) else { return };
+        let merged = self.end_send(id);
+        let (Some(merged), Some(queue)) = (merged, self.scheduler.queue_mut(id)) else { return };
         let dest = queue.dest;
-        split::omit(queue, &mut self.ledger, sealed, has, (now, &mut table.at_mut(dest).breaker));
-        self.refresh(now, table, dest);
+        split::requeue_without(
+            queue,
+            &mut self.pending_batches,
+            merged,
+            is_delivered,
+            now,
+            &mut destinations.at_mut(dest).breaker,
+        );
+        self.refresh(now, destinations, dest);
     }
 
-    /// The destination accepts no connections, so the size of the lost sends was not at fault.
+    /// Handles an outage of the destination. Since it accepts no connections, the size of the lost
+    /// sends did not cause their loss, and the search for a frame limit starts over.
     pub(crate) fn handle_outage(&mut self) {
         self.limit.handle_outage();
         self.scheduler.iter_mut().for_each(|queue| queue.resets = Resets::default());
@@ -301,7 +322,7 @@ impl PartitionQueues {
         self.disconnects += 1;
     }
 
-    pub(crate) fn take_jump(&mut self) -> Option<Jump> {
+    pub(crate) fn take_jump(&mut self) -> Option<DestinationJump> {
         self.jump.take()
     }
 
@@ -314,11 +335,11 @@ impl PartitionQueues {
     }
 
     /// Describes a message on which the destination closes the connection, if there is one.
-    pub(crate) fn refused_message(&self, table: &Destinations) -> Option<String> {
+    pub(crate) fn refused_message(&self, destinations: &Destinations) -> Option<String> {
         self.scheduler.all().iter().find_map(|queue| {
             let frame = queue.resets.refused_message()?;
-            let id = queue.sealed.as_ref()?.relay.first_id()?;
-            let (topic, partition) = (&table.at(queue.dest).topic, queue.partition);
+            let id = queue.merged.as_ref()?.relay.first_id()?;
+            let (topic, partition) = (&destinations.at(queue.dest).topic, queue.partition);
             Some(format!(
                 "the destination closes the connection on the message with id {id} for partition \
                  {partition} of {topic}, which needs a frame of {frame} bytes"
@@ -326,46 +347,49 @@ impl PartitionQueues {
         })
     }
 
-    /// Whether the groups of a destination were all placed by its current partition count.
+    /// Whether all queued groups of a destination were assigned to partitions by the topic's
+    /// current partition count.
     pub(crate) fn is_placed(&self, dest: DestId) -> bool {
         self.placer.of(dest).next().is_none() && !self.scheduler.resized.contains(&dest)
     }
 
-    /// Messages whose partition id is out of range. Each keeps its batch incomplete until it is
-    /// passed to [`PartitionQueues::settle_outside`].
+    /// Takes the messages whose partition id is out of range. Each keeps its batch incomplete until
+    /// it is passed to [`PartitionQueues::settle_outside`].
     pub fn take_outside(&mut self) -> Vec<Outside> {
         std::mem::take(&mut self.placer.outside)
     }
 
-    /// The number of such messages that were kept in a queue instead, since the last call.
+    /// The number of messages with an out-of-range partition id that were held in a queue since the
+    /// last call.
     pub fn take_kept_outside(&mut self) -> usize {
         std::mem::take(&mut self.placer.kept_outside)
     }
 
-    /// Drops a message of [`PartitionQueues::take_outside`], or queues `instead` in its place.
+    /// Finishes a message from [`PartitionQueues::take_outside`]. It is dropped, or replaced by the
+    /// dead letter `instead`.
     pub fn settle_outside(
         &mut self,
         now: Millis,
-        table: &Destinations,
-        &Outside { order, batch, .. }: &Outside,
+        destinations: &Destinations,
+        &Outside { sequence, batch, .. }: &Outside,
         instead: Option<(DestId, BatchBuilder)>,
     ) {
-        if let Some((dest, message)) = instead.filter(|_| self.ledger.contains(batch)) {
-            let item = Item { order, batch, content: Content::Batch(message) };
-            let (placer, mut cx) = self.placer(now, table, dest);
+        if let Some((dest, message)) = instead.filter(|_| self.pending_batches.contains(batch)) {
+            let item = QueuedGroup { sequence, batch, content: Content::Batch(message) };
+            let (placer, mut cx) = self.placer(now, destinations, dest);
             placer.add(&mut cx, item, Target::Later(vec![PartitionRequest::Balanced]));
         }
-        self.ledger.finish(batch);
+        self.pending_batches.finish(batch);
     }
 
-    /// Every batch below this number is complete.
+    /// The number of the oldest incomplete batch. Every batch below it is completely delivered.
     pub fn complete(&self) -> u64 {
-        self.ledger.oldest().unwrap_or(self.next_batch)
+        self.pending_batches.oldest().unwrap_or(self.next_batch)
     }
 
-    /// Every batch below this number has delivered its groups for this destination.
+    /// The batch number below which all messages for this destination are delivered.
     pub fn delivered_below(&self, dest: DestId) -> u64 {
-        let queued = self.scheduler.of(dest).filter_map(Queue::next_batch);
+        let queued = self.scheduler.of(dest).filter_map(PartitionQueue::next_batch);
         let unplaced = self.placer.of(dest).next().map(|item| item.batch);
         let outside = self.placer.outside.iter().map(|message| message.batch);
         queued.chain(unplaced).chain(outside).fold(self.next_batch, u64::min)
@@ -378,7 +402,7 @@ impl PartitionQueues {
 
     /// Whether any of these batches is incomplete.
     pub fn holds(&self, batches: Range<u64>) -> bool {
-        self.ledger.contains_any(batches)
+        self.pending_batches.contains_any(batches)
     }
 
     /// The destination of the queue with this [`QueueId::number`].
@@ -389,7 +413,7 @@ impl PartitionQueues {
     /// The number of batches with a send outstanding.
     pub fn in_flight(&self) -> usize {
         let sending = self.scheduler.all().iter().filter(|queue| queue.outstanding);
-        let batches = sending.flat_map(|queue| &queue.sealed).flat_map(|sealed| &sealed.batches);
+        let batches = sending.flat_map(|queue| &queue.merged).flat_map(|merged| &merged.batches);
         batches.collect::<BTreeSet<_>>().len()
     }
 
@@ -404,52 +428,57 @@ impl PartitionQueues {
         self.outstanding
     }
 
-    /// Bytes held, overhead included.
+    /// The bytes that the queued and outstanding groups occupy, including bookkeeping.
     pub fn bytes(&self) -> usize {
-        self.ledger.bytes()
+        self.pending_batches.bytes()
     }
 
-    /// Every batch is complete.
+    /// Whether every submitted batch is complete.
     pub fn is_empty(&self) -> bool {
-        self.ledger.oldest().is_none()
+        self.pending_batches.oldest().is_none()
     }
 
-    /// When a pause ends and [`PartitionQueues::next`] should be called again.
+    /// The time at which a retry delay ends, and [`PartitionQueues::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
         self.scheduler.next_timeout().filter(|_| !self.is_draining())
     }
 
     /// Whether a group of this destination waits to be sent or is outstanding.
     pub fn waits_for(&self, dest: DestId) -> bool {
-        self.placer.of(dest).next().is_some() || self.scheduler.of(dest).any(Queue::is_active)
+        self.placer.of(dest).next().is_some()
+            || self.scheduler.of(dest).any(PartitionQueue::is_active)
     }
 
     /// Whether a send to this destination is outstanding, or queued for a partition that exists.
-    pub fn owes(&self, table: &Destinations, dest: DestId) -> bool {
-        let count = table.at(dest).partitions().unwrap_or(0);
+    pub fn owes(&self, destinations: &Destinations, dest: DestId) -> bool {
+        let count = destinations.at(dest).partitions().unwrap_or(0);
         self.scheduler.of(dest).any(|queue| {
             let has_target = queue.target(count, self.options.by_id).is_some();
-            queue.outstanding || queue.next_order().is_some() && has_target
+            queue.outstanding || queue.next_sequence().is_some() && has_target
         })
     }
 
     /// The number of groups queued or outstanding for a destination, and their bytes.
     pub fn held_for(&self, dest: DestId) -> (u64, u64) {
         let queued = self.scheduler.of(dest).flat_map(|queue| {
-            queue.sealed.iter().map(|sealed| sealed.cost).chain(queue.items.iter().map(Item::cost))
+            queue
+                .merged
+                .iter()
+                .map(|merged| merged.cost)
+                .chain(queue.items.iter().map(QueuedGroup::cost))
         });
-        let costs = self.placer.of(dest).map(Item::cost).chain(queued);
+        let costs = self.placer.of(dest).map(QueuedGroup::cost).chain(queued);
         costs.fold((0, 0), |(groups, bytes), cost| (groups + 1, bytes + cost as u64))
     }
 
     /// A destination that the oldest batch waits for. The choice among several is deterministic.
     pub fn pinned_by(&self) -> Option<DestId> {
-        let batch = self.ledger.oldest()?;
+        let batch = self.pending_batches.oldest()?;
         if self.is_ordered() {
             return self.oldest().map(|(_, dest)| dest);
         }
-        let holds = |queue: &&Queue| {
-            queue.sealed.as_ref().is_some_and(|sealed| sealed.batches.contains(&batch))
+        let holds = |queue: &&PartitionQueue| {
+            queue.merged.as_ref().is_some_and(|merged| merged.batches.contains(&batch))
                 || queue.items.iter().any(|item| item.batch == batch)
         };
         let unplaced = self.placer.heads().filter(|(_, item)| item.batch == batch);
@@ -458,8 +487,8 @@ impl PartitionQueues {
     }
 
     /// Why a queue of this destination is blocked, if no retry can unblock it.
-    pub fn stuck(&self, table: &Destinations, dest: DestId) -> Option<Reason> {
-        let count = table.at(dest).partitions().unwrap_or(NOWHERE);
+    pub fn stuck(&self, destinations: &Destinations, dest: DestId) -> Option<Reason> {
+        let count = destinations.at(dest).partitions().unwrap_or(NOWHERE);
         self.scheduler.of(dest).find_map(|queue| match queue.head()? {
             Content::Stone(reason) => Some(*reason),
             Content::Batch(_) if queue.target(count, self.options.by_id).is_some() => None,
@@ -468,80 +497,88 @@ impl PartitionQueues {
     }
 
     /// Abandons every batch up to and including `through`. An outstanding send may still arrive.
-    pub fn abandon(&mut self, now: Millis, table: &Destinations, through: u64) {
-        self.ledger.abandon(through);
+    pub fn abandon(&mut self, now: Millis, destinations: &Destinations, through: u64) {
+        self.pending_batches.abandon(through);
         let mut released = 0;
-        let mut keep = |item: &Item| {
+        let mut keep = |item: &QueuedGroup| {
             released += if item.batch > through { 0 } else { item.cost() };
             item.batch > through
         };
         self.placer.retain(&mut keep);
         for queue in self.scheduler.iter_mut() {
             queue.items.retain(&mut keep);
-            if let Some(sealed) = queue.sealed.take_if(|_| !queue.outstanding) {
-                self.ledger.release(queue.put_back(sealed, |batch| batch > through));
+            if let Some(merged) = queue.merged.take_if(|_| !queue.outstanding) {
+                self.pending_batches.release(queue.put_back(merged, |batch| batch > through));
             }
         }
-        self.ledger.release(released);
-        self.scheduler.schedule_all(now, table);
+        self.pending_batches.release(released);
+        self.scheduler.schedule_all(now, destinations);
         for dest in self.scheduler.resized.clone() {
-            self.refresh(now, table, dest);
+            self.refresh(now, destinations, dest);
         }
     }
 
     /// Forgets the confirmed offsets of a recreated topic, whose offsets start again.
     pub fn forget_offsets(&mut self, dest: DestId) {
         for queue in self.scheduler.iter_mut().filter(|queue| queue.dest == dest) {
-            queue.confirmed = None;
+            queue.last_ack = None;
         }
     }
 
-    /// Groups are sent in the order of their rows, across destinations.
+    /// Whether groups are sent in the order of their rows even across destinations
+    /// (`max_concurrent_destinations = 1`).
     pub fn is_ordered(&self) -> bool {
         self.options.concurrent == 1
     }
 
-    /// Begins an orderly stop; no send starts from `until` on. Only the first call has an effect.
+    /// Begins an orderly stop, in which no send starts from `until` on. Only the first call has an
+    /// effect.
     ///
-    /// The position passes whole batches only, so the acked part of an incomplete batch is repeated
-    /// at the next start. Partly sent batches are therefore finished. No other batch is begun, and
-    /// no failed send is retried.
+    /// The source's position moves by whole batches, so the acked part of an incomplete batch would
+    /// be repeated at the next start. Partly sent batches are therefore finished. No other batch is
+    /// begun, and no failed send is retried.
     pub fn drain(&mut self, until: Millis) {
         self.drain_until.get_or_insert(until);
     }
 
-    /// An orderly stop has begun.
+    /// Whether an orderly stop has begun.
     pub fn is_draining(&self) -> bool {
         self.drain_until.is_some()
     }
 
-    /// Part of a batch that the position has not passed was sent.
+    /// Whether part of an incomplete batch was sent, so that a restart would repeat messages.
     pub fn is_half_done(&self) -> bool {
         self.complete() < self.first_unsent
     }
 
-    /// A partly sent batch waits for this destination's topic, and the drain has time left.
+    /// Whether an orderly stop still needs the lookup of this destination's topic, because a partly
+    /// sent batch waits for it and there is time left.
     pub fn drain_needs(&self, now: Millis, dest: DestId) -> bool {
         self.drain_until.is_some_and(|until| now < until)
             && self.placer.of(dest).next().is_some_and(|first| first.batch < self.first_unsent)
     }
 
-    /// Only batches below this number may be sent. A drain stops at the first batch that it cannot
-    /// complete, because any further send would be repeated at the next start.
-    fn first_unsendable(&self, now: Millis) -> u64 {
+    /// The lowest batch number that must not be sent. During an orderly stop, that is the first
+    /// batch that cannot be completed, because the next start would repeat anything sent from there
+    /// on.
+    fn first_blocked_batch(&self, now: Millis) -> u64 {
         let Some(until) = self.drain_until else { return u64::MAX };
         if now >= until {
             return 0;
         }
         let idle = self.scheduler.all().iter().filter(|queue| !queue.outstanding);
-        let stuck = idle.filter(|queue| queue.sealed.is_some() || queue.ready.is_none());
+        let stuck = idle.filter(|queue| queue.merged.is_some() || queue.ready.is_none());
         let unplaced = self.placer.heads().map(|(_, item)| item.batch);
-        stuck.filter_map(Queue::next_batch).chain(unplaced).fold(self.first_unsent, u64::min)
+        stuck
+            .filter_map(PartitionQueue::next_batch)
+            .chain(unplaced)
+            .fold(self.first_unsent, u64::min)
     }
 
-    /// The order and destination of the oldest unacked group, sendable or not.
+    /// The sequence number and destination of the oldest unacked group, whether or not it can be
+    /// sent.
     fn oldest(&self) -> Option<(u64, DestId)> {
-        let unplaced = self.placer.heads().map(|(dest, item)| (item.order, dest));
+        let unplaced = self.placer.heads().map(|(dest, item)| (item.sequence, dest));
         let queues = self.scheduler.all().iter();
         queues.filter_map(|queue| Some((queue.oldest()?, queue.dest))).chain(unplaced).min()
     }
@@ -549,55 +586,87 @@ impl PartitionQueues {
     fn placer<'a>(
         &'a mut self,
         now: Millis,
-        table: &'a Destinations,
+        destinations: &'a Destinations,
         dest: DestId,
-    ) -> (&'a mut Placer, PlaceCtx<'a>) {
-        let PartitionQueues { placer, options, scheduler, ledger, .. } = self;
-        (placer, PlaceCtx { now, dest, table, options, scheduler, ledger })
+    ) -> (&'a mut GroupPlacer, PlaceCtx<'a>) {
+        let PartitionQueues { placer, options, scheduler, pending_batches, .. } = self;
+        (placer, PlaceCtx { now, dest, destinations, options, scheduler, pending_batches })
     }
 
     fn begin_send(
         &mut self,
         now: Millis,
-        table: &mut Destinations,
+        destinations: &mut Destinations,
         id: QueueId,
         below: u64,
     ) -> Option<Send> {
         let ordered = self.is_ordered();
         let queue = self.scheduler.queue_mut(id)?;
-        let (dest, record) = (queue.dest, table.at_mut(queue.dest));
-        let partition = queue.target(record.partitions()?, self.options.by_id)?;
-        let most = record.most_record - (MAX_REQUEST - self.limit.poll(now));
+        let (dest, entry) = (queue.dest, destinations.at_mut(queue.dest));
+        let partition = queue.target(entry.partitions()?, self.options.by_id)?;
+        let most = entry.most_record - (MAX_REQUEST - self.limit.poll(now));
         let most = if split::has_large_message(queue) { most } else { most.min(self.bounds.split) };
-        if most < record.most_record {
-            split::fit_head(queue, &mut self.ledger, most);
+        if most < entry.most_record {
+            split::split_head_to_fit(queue, &mut self.pending_batches, most);
         }
-        let sealed = queue.seal(self.bounds.merged.min(most), ordered, below)?;
-        self.first_unsent = sealed.batches.iter().map(|n| n + 1).fold(self.first_unsent, u64::max);
-        let (relay, suspect) = (sealed.relay.clone(), record.is_suspect());
-        (queue.outstanding, queue.suspect, queue.sent_to) = (true, suspect, partition);
+        let merged = queue.next_record(self.bounds.merged.min(most), ordered, below)?;
+        self.first_unsent = merged.batches.iter().map(|n| n + 1).fold(self.first_unsent, u64::max);
+        let (relay, suspect) = (merged.relay.clone(), entry.is_suspect());
+        queue.outstanding = true;
+        queue.suspect = suspect;
+        queue.last_sent_partition = partition;
         self.outstanding += 1;
-        self.suspects += usize::from(suspect);
+        self.suspect_sends += usize::from(suspect);
         let suspect = suspect || queue.resets.refused_message().is_some();
-        if record.breaker.begin_request(now) || self.scheduler.resized.contains(&dest) {
-            self.refresh(now, table, dest);
+        if entry.breaker.begin_request(now) || self.scheduler.resized.contains(&dest) {
+            self.refresh(now, destinations, dest);
         } else {
-            self.scheduler.schedule(now, table, id);
+            self.scheduler.schedule(now, destinations, id);
         }
         Some(Send { lane: id, dest, partition, relay, suspect })
     }
 
-    /// Takes the record of a queue's outstanding send, confirmed or not.
-    fn end_send(&mut self, id: QueueId) -> Option<Sealed> {
+    /// Marks a queue's outstanding send as finished, successfully or not, and takes its record.
+    fn end_send(&mut self, id: QueueId) -> Option<MergedRecord> {
         let queue = self.scheduler.queue_mut(id).filter(|queue| queue.outstanding)?;
         queue.outstanding = false;
         self.outstanding -= 1;
-        self.suspects -= usize::from(queue.suspect);
-        queue.sealed.take()
+        self.suspect_sends -= usize::from(queue.suspect);
+        queue.merged.take()
     }
 }
 
 /// The size of the frame that carries a record to this destination.
-fn frame_len(table: &Destinations, dest: DestId, sealed: &Sealed) -> usize {
-    MAX_REQUEST - table.at(dest).most_record + sealed.relay.len()
+fn frame_len(destinations: &Destinations, dest: DestId, merged: &MergedRecord) -> usize {
+    MAX_REQUEST - destinations.at(dest).most_record + merged.relay.len()
+}
+
+/// The limits and policies of the queues.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueOptions {
+    /// The maximum number of outstanding sends.
+    pub concurrent: usize,
+    /// The delay before the first retry of a failed send.
+    pub retry_first: Duration,
+    /// The longest delay between two retries.
+    pub retry_longest: Duration,
+    /// The initial limit, in bytes, up to which queued groups are merged into one send.
+    pub most_together: usize,
+    /// The policy for a message whose partition id is out of range.
+    pub outside: Disposition,
+    /// Whether messages name their partition by id. If so, a queue waits when its partition
+    /// disappears, instead of sending to another.
+    pub by_id: bool,
+}
+
+/// The size limits of sends, which adapt to the measured ack times.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SendBounds {
+    /// Queued groups are merged into one send of up to this many bytes.
+    pub merged: usize,
+    /// A group of more than this many bytes is split into several sends.
+    pub split: usize,
+    /// The factor by which `max_in_flight_batches` is multiplied, because one send can carry
+    /// several batches.
+    pub window_factor: usize,
 }

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 
 use hashbrown::HashMap;
 
-use super::ledger::Ledger;
-use super::queue::{Item, Queue};
-use super::{Outside, QueueOptions, Scheduler};
+use super::pending_batches::PendingBatches;
+use super::queue::{PartitionQueue, QueuedGroup};
+use super::{Outside, QueueOptions, QueueScheduler};
 use crate::fanout::admission::Disposition;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::group::{Content, Target};
@@ -16,65 +16,70 @@ use crate::iggy_wire::BatchBuilder;
 use crate::time::Millis;
 
 #[derive(Debug, Default)]
-pub(super) struct Placer {
-    unplaced: HashMap<DestId, VecDeque<(Item, Target)>>,
-    /// The partition count that each destination's groups were last placed by.
-    counts: HashMap<DestId, u32>,
-    /// Output: messages with an out-of-range partition id, to drop or to dead-letter.
+pub(super) struct GroupPlacer {
+    unplaced: HashMap<DestId, VecDeque<(QueuedGroup, Target)>>,
+    /// For each destination, the partition count by which its groups were last assigned to queues.
+    partition_counts: HashMap<DestId, u32>,
+    /// Messages with an out-of-range partition id, which the producer will drop or dead-letter.
     pub outside: Vec<Outside>,
-    /// Output: the number of such messages that wait in a queue instead.
+    /// The number of messages with an out-of-range partition id that were held in a queue, until
+    /// the producer takes the count.
     pub kept_outside: usize,
 }
 
-/// The destination whose groups are being placed, and the state that receives them.
+/// The destination whose groups are being assigned to queues, and the state that this changes.
 pub(super) struct PlaceCtx<'a> {
     pub now: Millis,
     pub dest: DestId,
-    pub table: &'a Destinations,
+    pub destinations: &'a Destinations,
     pub options: &'a QueueOptions,
-    pub scheduler: &'a mut Scheduler,
-    pub ledger: &'a mut Ledger,
+    pub scheduler: &'a mut QueueScheduler,
+    pub pending_batches: &'a mut PendingBatches,
 }
 
-impl Placer {
-    /// The unplaced groups of a destination, oldest first.
-    pub fn of(&self, dest: DestId) -> impl Iterator<Item = &Item> {
+impl GroupPlacer {
+    /// The groups of a destination that are not assigned to a queue yet, oldest first.
+    pub fn of(&self, dest: DestId) -> impl Iterator<Item = &QueuedGroup> {
         self.unplaced.get(&dest).into_iter().flatten().map(|(item, _)| item)
     }
 
-    /// The oldest unplaced group of each destination, in no particular order.
-    pub fn heads(&self) -> impl Iterator<Item = (DestId, &Item)> {
+    /// For each destination, its oldest group that is not assigned to a queue yet. The destinations
+    /// come in no particular order.
+    pub fn heads(&self) -> impl Iterator<Item = (DestId, &QueuedGroup)> {
         self.unplaced.iter().filter_map(|(dest, groups)| Some((*dest, &groups.front()?.0)))
     }
 
-    pub fn retain(&mut self, mut keep: impl FnMut(&Item) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&QueuedGroup) -> bool) {
         for groups in self.unplaced.values_mut() {
             groups.retain(|(item, _)| keep(item));
         }
     }
 
-    /// Takes a new group. It is placed at once if the topic is unchanged and no group waits.
-    pub fn add(&mut self, cx: &mut PlaceCtx<'_>, item: Item, target: Target) {
-        cx.ledger.add(&item);
-        if let Some(count) = cx.table.at(cx.dest).live_partitions()
-            && self.counts.get(&cx.dest) == Some(&count)
+    /// Takes a new group. It goes to its queue at once if the topic's partition count is known and
+    /// unchanged, and no earlier group waits.
+    pub fn add(&mut self, cx: &mut PlaceCtx<'_>, item: QueuedGroup, target: Target) {
+        cx.pending_batches.add(&item);
+        if let Some(count) = cx.destinations.at(cx.dest).live_partitions()
+            && self.partition_counts.get(&cx.dest) == Some(&count)
             && !self.unplaced.contains_key(&cx.dest)
             && !cx.scheduler.resized.contains(&cx.dest)
-            && !is_beyond(&target, count)
+            && !is_removed_partition(&target, count)
         {
             return self.place(cx, count, item, target);
         }
         let groups = self.unplaced.entry(cx.dest).or_default();
-        let at = groups.partition_point(|(other, _)| other.order <= item.order);
+        let at = groups.partition_point(|(other, _)| other.sequence <= item.sequence);
         groups.insert(at, (item, target));
         self.place_waiting(cx);
     }
 
-    /// Places the waiting groups that may be placed now.
+    /// Moves a destination's waiting groups to their queues, as far as their order allows.
     pub fn place_waiting(&mut self, cx: &mut PlaceCtx<'_>) {
         let (dest, is_hashed) = (cx.dest, !cx.options.by_id);
-        let Some(count) = cx.table.at(dest).live_partitions() else { return };
-        if self.counts.insert(dest, count).is_some_and(|before| before != count) && is_hashed {
+        let Some(count) = cx.destinations.at(dest).live_partitions() else { return };
+        if self.partition_counts.insert(dest, count).is_some_and(|before| before != count)
+            && is_hashed
+        {
             self.handle_resize(cx, count);
         }
         loop {
@@ -82,7 +87,7 @@ impl Placer {
                 if cx.scheduler.of(dest).any(|queue| queue.is_active_among(count)) {
                     return;
                 }
-                if cx.scheduler.of(dest).all(Queue::is_empty) {
+                if cx.scheduler.of(dest).all(PartitionQueue::is_empty) {
                     cx.scheduler.resized.remove(&dest);
                 }
             }
@@ -91,33 +96,35 @@ impl Placer {
                 self.unplaced.remove(&dest);
                 return;
             };
-            if is_hashed && is_beyond(&target, count) {
+            if is_hashed && is_removed_partition(&target, count) {
                 cx.scheduler.resized.insert(dest);
             }
             self.place(cx, count, item, target);
         }
     }
 
-    /// Queues the groups whose partition was chosen by the old count, so that they are sent first.
+    /// Handles a change of the partition count. The groups whose partition was chosen by the old
+    /// count are queued now, so that they are sent before any others.
     fn handle_resize(&mut self, cx: &mut PlaceCtx<'_>, count: u32) {
-        let is_chosen = |(_, target): &mut (Item, Target)| matches!(target, Target::Partition(_));
+        let is_chosen =
+            |(_, target): &mut (QueuedGroup, Target)| matches!(target, Target::Partition(_));
         while let Some((item, target)) =
             self.unplaced.get_mut(&cx.dest).and_then(|groups| groups.pop_front_if(is_chosen))
         {
             self.place(cx, count, item, target);
         }
-        if !cx.scheduler.of(cx.dest).all(Queue::is_empty) {
+        if !cx.scheduler.of(cx.dest).all(PartitionQueue::is_empty) {
             cx.scheduler.resized.insert(cx.dest);
         }
     }
 
     /// Queues a group for a topic of `count` partitions, split by partition if necessary.
-    fn place(&mut self, cx: &mut PlaceCtx<'_>, count: u32, item: Item, target: Target) {
+    fn place(&mut self, cx: &mut PlaceCtx<'_>, count: u32, item: QueuedGroup, target: Target) {
         let requests = match target {
             Target::Partition(partition) => return cx.push(partition, item),
             Target::Later(requests) => requests,
         };
-        let turn = cx.table.at(cx.dest).turn;
+        let turn = cx.destinations.at(cx.dest).turn;
         let partitions = requests.iter().map(|request| request.partition(count, turn));
         let keeps_outside = cx.options.outside == Disposition::Keep;
         if keeps_outside {
@@ -130,8 +137,8 @@ impl Placer {
             Content::Batch(whole) if !(is_uniform && (first < count || keeps_outside)) => whole,
             _ => return cx.push(first, item),
         };
-        let Item { order, batch, .. } = item;
-        cx.ledger.release(item.cost());
+        let QueuedGroup { sequence, batch, .. } = item;
+        cx.pending_batches.release(item.cost());
         let mut parts: Vec<(u32, BatchBuilder)> = Vec::new();
         for (message, partition) in whole.messages().zip(partitions) {
             if let Some((_, part)) = parts.iter_mut().find(|(other, _)| *other == partition) {
@@ -143,26 +150,26 @@ impl Placer {
             if partition < count || keeps_outside {
                 parts.push((partition, part));
             } else {
-                cx.ledger.hold(batch);
-                self.outside.push(Outside { dest: cx.dest, message: part, order, batch });
+                cx.pending_batches.hold(batch);
+                self.outside.push(Outside { dest: cx.dest, message: part, sequence, batch });
             }
         }
         for (partition, part) in parts {
-            let item = Item { order, batch, content: Content::Batch(part) };
-            cx.ledger.add(&item);
+            let item = QueuedGroup { sequence, batch, content: Content::Batch(part) };
+            cx.pending_batches.add(&item);
             cx.push(partition, item);
         }
-        cx.ledger.finish(batch);
+        cx.pending_batches.finish(batch);
     }
 }
 
 impl PlaceCtx<'_> {
-    fn push(&mut self, partition: u32, item: Item) {
-        self.scheduler.push(self.now, self.table, (self.dest, partition), item);
+    fn push(&mut self, partition: u32, item: QueuedGroup) {
+        self.scheduler.push(self.now, self.destinations, self.dest, partition, item);
     }
 }
 
-/// Whether the partition was chosen when the topic had more than `count` partitions.
-fn is_beyond(target: &Target, count: u32) -> bool {
+/// Whether the target is a partition that was removed when the topic shrank to `count` partitions.
+fn is_removed_partition(target: &Target, count: u32) -> bool {
     matches!(target, Target::Partition(id) if *id >= count && *id != NOWHERE)
 }

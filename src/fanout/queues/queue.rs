@@ -13,28 +13,29 @@ use crate::fanout::send_limit::Resets;
 use crate::iggy_wire::Relay;
 use crate::time::Millis;
 
-/// Bookkeeping overhead of a queued group, in bytes.
+/// The bytes that are charged to the memory budget for the bookkeeping of each queued group.
 const GROUP_COST: usize = 256;
-/// The first and the longest pause after [`Again::Soon`].
+/// The first delay before a retry after [`Again::Soon`]. It doubles up to [`SOON_LONGEST`].
 const SOON_FIRST: Duration = Duration::from_millis(50);
 pub(super) const SOON_LONGEST: Duration = Duration::from_secs(1);
 
-/// A group in a queue.
+/// A group of messages that waits in a partition queue.
 #[derive(Debug)]
-pub(super) struct Item {
-    /// Increases from group to group. The parts of a split group share it.
-    pub order: u64,
+pub(super) struct QueuedGroup {
+    /// The group's sequence number within the feed, which gives the order of sends. The parts of a
+    /// split group share it.
+    pub sequence: u64,
     pub batch: u64,
     pub content: Content,
 }
 
-/// Groups merged into one record, which is outstanding or waits for its retry.
+/// One or more groups, merged into the record that is being sent or waits for its retry.
 #[derive(Debug)]
-pub(super) struct Sealed {
-    pub order: u64,
-    /// The batch number of each group.
+pub(super) struct MergedRecord {
+    pub sequence: u64,
+    /// The batch number of each merged group.
     pub batches: Vec<u64>,
-    /// The message count of each group.
+    /// The message count of each merged group.
     pub counts: Vec<u32>,
     pub relay: Relay,
     pub cost: usize,
@@ -42,38 +43,40 @@ pub(super) struct Sealed {
 
 /// The latest ack of a queue.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Confirmed {
+pub(super) struct LastAck {
     pub partition: u32,
-    /// The offset after its last message.
+    /// The offset that follows the last acked message.
     pub end: u64,
     pub at: Millis,
-    /// How many connections the feed had lost by then.
+    /// The number of connections that the feed had lost at the time of the ack.
     pub disconnects: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct PartitionQueue {
     pub dest: DestId,
     pub partition: u32,
-    pub items: VecDeque<Item>,
-    pub sealed: Option<Sealed>,
+    pub items: VecDeque<QueuedGroup>,
+    pub merged: Option<MergedRecord>,
     pub outstanding: bool,
-    /// The destination had recent failures when the outstanding send began.
+    /// Whether the destination had failed recently when the outstanding send began.
     pub suspect: bool,
     pub not_before: Millis,
     failures: u32,
-    /// Consecutive [`Again::Soon`] failures.
-    pub pauses: u32,
+    /// The number of consecutive [`Again::Soon`] failures.
+    pub quick_retries: u32,
     pub resets: Resets,
-    /// The partition of the latest send: see [`Queue::target`].
-    pub sent_to: u32,
-    pub confirmed: Option<Confirmed>,
-    /// The queue's keys in the scheduler's ready set and timer set.
+    /// The partition of the latest send. It differs from `partition` after the topic has shrunk;
+    /// see [`PartitionQueue::target`].
+    pub last_sent_partition: u32,
+    pub last_ack: Option<LastAck>,
+    /// The queue's key in the scheduler's set of ready queues, if it is in that set.
     pub ready: Option<u64>,
+    /// The queue's key in the scheduler's set of timers, if it waits for a retry.
     pub timer: Option<Millis>,
 }
 
-impl Item {
+impl QueuedGroup {
     pub fn cost(&self) -> usize {
         GROUP_COST
             + match &self.content {
@@ -83,10 +86,10 @@ impl Item {
     }
 }
 
-impl Sealed {
-    /// Removes the leading groups of abandoned batches, because the message that the destination
-    /// refuses may be among them. `None` if no group remains.
-    fn without_abandoned(mut self, is_pending: impl Fn(u64) -> bool) -> Option<Sealed> {
+impl MergedRecord {
+    /// Removes the leading groups whose batches were abandoned, because they may contain the
+    /// message that the destination refuses. Returns `None` if no group remains.
+    fn without_abandoned(mut self, is_pending: impl Fn(u64) -> bool) -> Option<MergedRecord> {
         let abandoned = self.batches.iter().position(|batch| is_pending(*batch))?;
         let messages = self.counts.iter().take(abandoned).sum();
         if let Some(rest) = (messages > 0).then(|| self.relay.behind(messages)).flatten() {
@@ -98,15 +101,16 @@ impl Sealed {
     }
 }
 
-impl Queue {
-    /// Keeps the pending part of an unconfirmed send for a retry. Returns the bytes released.
-    pub fn put_back(&mut self, sealed: Sealed, is_pending: impl Fn(u64) -> bool) -> usize {
-        let cost = sealed.cost;
-        if sealed.batches.first().is_some_and(|batch| !is_pending(*batch)) {
+impl PartitionQueue {
+    /// Keeps a failed send for its retry, without the groups of abandoned batches. Returns the
+    /// bytes that this frees.
+    pub fn put_back(&mut self, merged: MergedRecord, is_pending: impl Fn(u64) -> bool) -> usize {
+        let cost = merged.cost;
+        if merged.batches.first().is_some_and(|batch| !is_pending(*batch)) {
             self.resets = Resets::default();
         }
-        self.sealed = sealed.without_abandoned(is_pending);
-        if self.sealed.is_some() { 0 } else { cost }
+        self.merged = merged.without_abandoned(is_pending);
+        if self.merged.is_some() { 0 } else { cost }
     }
 
     /// Sets the earliest time for the retry of a failed send.
@@ -120,11 +124,12 @@ impl Queue {
         self.not_before = match again {
             Again::Now => now,
             Again::Soon => {
-                self.pauses = self.pauses.saturating_add(1);
-                now + doubled(SOON_FIRST, SOON_LONGEST, self.pauses - 1)
+                self.quick_retries = self.quick_retries.saturating_add(1);
+                now + doubled(SOON_FIRST, SOON_LONGEST, self.quick_retries - 1)
             }
             Again::Looked | Again::Later => {
-                (self.pauses, self.failures) = (0, self.failures.saturating_add(1));
+                self.quick_retries = 0;
+                self.failures = self.failures.saturating_add(1);
                 let wait = doubled(options.retry_first, options.retry_longest, self.failures - 1);
                 now + jittered(wait, rng)
             }
@@ -132,71 +137,74 @@ impl Queue {
     }
 
     pub fn reset_backoff(&mut self) {
-        (self.failures, self.pauses, self.not_before) = (0, 0, Millis(0));
+        self.failures = 0;
+        self.quick_retries = 0;
+        self.not_before = Millis(0);
     }
 
-    pub fn new(dest: DestId, partition: u32) -> Queue {
-        Queue {
+    pub fn new(dest: DestId, partition: u32) -> PartitionQueue {
+        PartitionQueue {
             dest,
             partition,
             items: VecDeque::new(),
-            sealed: None,
+            merged: None,
             outstanding: false,
             suspect: false,
             not_before: Millis(0),
             failures: 0,
-            pauses: 0,
+            quick_retries: 0,
             resets: Resets::default(),
-            sent_to: partition,
-            confirmed: None,
+            last_sent_partition: partition,
+            last_ack: None,
             ready: None,
             timer: None,
         }
     }
 
-    /// The order of the first group, if that group can be sent.
-    pub fn next_order(&self) -> Option<u64> {
-        if let Some(sealed) = &self.sealed {
-            return Some(sealed.order);
+    /// The sequence number of the first group, unless that group is a blocker.
+    pub fn next_sequence(&self) -> Option<u64> {
+        if let Some(merged) = &self.merged {
+            return Some(merged.sequence);
         }
         let item = self.items.front()?;
-        matches!(item.content, Content::Batch(_)).then_some(item.order)
+        matches!(item.content, Content::Batch(_)).then_some(item.sequence)
     }
 
-    /// The order of the first group, even if it is a blocker.
+    /// The sequence number of the first group, even if it is a blocker.
     pub fn oldest(&self) -> Option<u64> {
-        self.next_order().or_else(|| Some(self.items.front()?.order))
+        self.next_sequence().or_else(|| Some(self.items.front()?.sequence))
     }
 
-    /// The batch of the first group.
+    /// The batch number of the first group.
     pub fn next_batch(&self) -> Option<u64> {
-        match &self.sealed {
-            Some(sealed) => sealed.batches.first().copied(),
+        match &self.merged {
+            Some(merged) => merged.batches.first().copied(),
             None => self.items.front().map(|item| item.batch),
         }
     }
 
-    /// A send is outstanding or possible.
+    /// Whether the queue has a send outstanding, or a group that can be sent.
     pub fn is_active(&self) -> bool {
-        self.outstanding || self.next_order().is_some()
+        self.outstanding || self.next_sequence().is_some()
     }
 
-    /// The same for a topic of `count` partitions with hashed keys.
+    /// Like [`PartitionQueue::is_active`], but a waiting group counts only if it has a partition to
+    /// go to in a topic of `count` partitions.
     pub fn is_active_among(&self, count: u32) -> bool {
-        self.outstanding || self.next_order().is_some() && self.target(count, false).is_some()
+        self.outstanding || self.next_sequence().is_some() && self.target(count, false).is_some()
     }
 
     pub fn is_empty(&self) -> bool {
-        !self.outstanding && self.sealed.is_none() && self.items.is_empty()
+        !self.outstanding && self.merged.is_none() && self.items.is_empty()
     }
 
-    /// The first queued group, unless a sealed record precedes it.
+    /// The content of the first queued group, or `None` if a merged record precedes it.
     pub fn head(&self) -> Option<&Content> {
-        self.items.front().filter(|_| self.sealed.is_none()).map(|item| &item.content)
+        self.items.front().filter(|_| self.merged.is_none()).map(|item| &item.content)
     }
 
-    /// The partition to send to among `count`. With hashed keys, all messages of a removed
-    /// partition move to the same remaining one.
+    /// The partition to send to, in a topic of `count` partitions. If the queue's own partition was
+    /// removed, its messages move to one of the remaining ones, unless they chose it `by_id`.
     pub fn target(&self, count: u32, by_id: bool) -> Option<u32> {
         if self.partition < count {
             return Some(self.partition);
@@ -204,30 +212,36 @@ impl Queue {
         (!by_id && self.partition != NOWHERE).then(|| among(self.partition, count))
     }
 
-    /// The record to send: the retry, or the first group merged with those that fit after it.
-    /// Batches from `below` on stay queued. If `ordered`, only consecutive groups are merged.
-    pub fn seal(&mut self, max_bytes: usize, ordered: bool, below: u64) -> Option<&Sealed> {
-        if self.sealed.is_none() {
+    /// Returns the record to send. That is the one that awaits its retry, or else the first group
+    /// merged with the following ones, up to `max_bytes`. Groups of batch `below` or later stay
+    /// queued. If `ordered`, only groups with consecutive sequence numbers are merged.
+    pub fn next_record(
+        &mut self,
+        max_bytes: usize,
+        ordered: bool,
+        below: u64,
+    ) -> Option<&MergedRecord> {
+        if self.merged.is_none() {
             let mut cost = self.items.front()?.cost();
             let first =
                 self.items.pop_front_if(|item| matches!(item.content, Content::Batch(_)))?;
-            let (order, mut batches) = (first.order, vec![first.batch]);
+            let (sequence, mut batches) = (first.sequence, vec![first.batch]);
             let Content::Batch(mut record) = first.content else { return None };
-            let (mut last, mut counts) = (order, vec![record.count()]);
-            while let Some(Item { content: Content::Batch(next), batch, order }) =
+            let (mut last, mut counts) = (sequence, vec![record.count()]);
+            while let Some(QueuedGroup { content: Content::Batch(next), batch, sequence }) =
                 self.items.front()
                 && *batch < below
-                && (!ordered || *order <= last + 1)
+                && (!ordered || *sequence <= last + 1)
                 && record.append(next, max_bytes)
             {
-                last = *order;
+                last = *sequence;
                 batches.push(*batch);
                 counts.push(next.count());
                 cost += self.items.pop_front()?.cost();
             }
             let relay = record.seal()?;
-            self.sealed = Some(Sealed { order, batches, counts, relay, cost });
+            self.merged = Some(MergedRecord { sequence, batches, counts, relay, cost });
         }
-        self.sealed.as_ref()
+        self.merged.as_ref()
     }
 }

@@ -5,135 +5,154 @@ use std::collections::BTreeSet;
 use hashbrown::HashMap;
 
 use super::QueueId;
-use super::queue::{Item, Queue};
+use super::queue::{PartitionQueue, QueuedGroup};
 use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::time::Millis;
 
 #[derive(Debug, Default)]
-pub(super) struct Scheduler {
-    /// See [`super::QueueOptions::by_id`].
+pub(super) struct QueueScheduler {
+    /// Whether messages name their partition by id; see [`super::QueueOptions::by_id`].
     by_id: bool,
-    /// See [`super::PartitionQueues::is_ordered`].
+    /// Whether groups keep their order across destinations; see
+    /// [`super::PartitionQueues::is_ordered`].
     is_ordered: bool,
-    queues: Vec<Queue>,
+    queues: Vec<PartitionQueue>,
     by_partition: HashMap<(DestId, u32), QueueId>,
     by_dest: HashMap<DestId, Vec<QueueId>>,
-    /// Queues that can send now, by the order of their first group.
+    /// The queues that can send now, sorted by the sequence number of their first group.
     ready: BTreeSet<(u64, QueueId)>,
     timers: BTreeSet<(Millis, QueueId)>,
-    /// Destinations whose queues hold groups that were placed by another partition count.
+    /// The destinations whose queues still hold groups that were assigned by an earlier partition
+    /// count.
     pub resized: BTreeSet<DestId>,
 }
 
-impl Scheduler {
-    pub fn new(by_id: bool, is_ordered: bool) -> Scheduler {
-        Scheduler { by_id, is_ordered, ..Scheduler::default() }
+impl QueueScheduler {
+    pub fn new(by_id: bool, is_ordered: bool) -> QueueScheduler {
+        QueueScheduler { by_id, is_ordered, ..QueueScheduler::default() }
     }
 
     /// Every queue, indexed by [`QueueId::number`].
-    pub fn all(&self) -> &[Queue] {
+    pub fn all(&self) -> &[PartitionQueue] {
         &self.queues
     }
 
-    /// After a change, the caller must [`Scheduler::schedule`] the queue.
-    pub fn queue_mut(&mut self, id: QueueId) -> Option<&mut Queue> {
+    /// The queue with this id. After changing it, the caller must call
+    /// [`QueueScheduler::schedule`].
+    pub fn queue_mut(&mut self, id: QueueId) -> Option<&mut PartitionQueue> {
         self.queues.get_mut(id.0 as usize)
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Queue> {
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut PartitionQueue> {
         self.queues.iter_mut()
     }
 
-    pub fn of(&self, dest: DestId) -> impl Iterator<Item = &Queue> {
+    pub fn of(&self, dest: DestId) -> impl Iterator<Item = &PartitionQueue> {
         self.by_dest.get(&dest).into_iter().flatten().map(|id| &self.queues[id.0 as usize])
     }
 
-    /// The queues that can send now, oldest first, each with the order of its first group.
-    pub fn ready(&self) -> impl Iterator<Item = (u64, QueueId, &Queue)> {
-        self.ready.iter().map(|&(order, id)| (order, id, &self.queues[id.0 as usize]))
+    /// The queues that can send now, oldest first, each with the sequence number of its first
+    /// group.
+    pub fn ready(&self) -> impl Iterator<Item = (u64, QueueId, &PartitionQueue)> {
+        self.ready.iter().map(|&(sequence, id)| (sequence, id, &self.queues[id.0 as usize]))
     }
 
     pub fn next_timeout(&self) -> Option<Millis> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    pub fn handle_timeout(&mut self, now: Millis, table: &Destinations) {
+    pub fn handle_timeout(&mut self, now: Millis, destinations: &Destinations) {
         while let Some(&(_, id)) = self.timers.first().filter(|(at, _)| *at <= now) {
-            self.schedule(now, table, id);
+            self.schedule(now, destinations, id);
         }
     }
 
     /// Adds a group to the queue of a destination partition, which is created on first use.
-    pub fn push(&mut self, now: Millis, table: &Destinations, to: (DestId, u32), item: Item) {
-        let id = *self.by_partition.entry(to).or_insert_with(|| {
+    pub fn push(
+        &mut self,
+        now: Millis,
+        destinations: &Destinations,
+        dest: DestId,
+        partition: u32,
+        item: QueuedGroup,
+    ) {
+        let id = *self.by_partition.entry((dest, partition)).or_insert_with(|| {
             let id = QueueId(u32::try_from(self.queues.len()).unwrap_or(u32::MAX));
-            self.queues.push(Queue::new(to.0, to.1));
-            self.by_dest.entry(to.0).or_default().push(id);
+            self.queues.push(PartitionQueue::new(dest, partition));
+            self.by_dest.entry(dest).or_default().push(id);
             id
         });
-        // The group is the newest, unless it is a dead letter that was found late.
+        // The group usually belongs at the end. A dead letter for a missing partition is made
+        // later, and goes to the place of its original.
         let items = &mut self.queues[id.0 as usize].items;
-        items.insert(items.partition_point(|other| other.order <= item.order), item);
-        self.schedule(now, table, id);
+        items.insert(items.partition_point(|other| other.sequence <= item.sequence), item);
+        self.schedule(now, destinations, id);
     }
 
-    pub fn schedule_dest(&mut self, now: Millis, table: &Destinations, dest: DestId) {
+    pub fn schedule_dest(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
         let mut at = 0;
         while let Some(&id) = self.by_dest.get(&dest).and_then(|ids| ids.get(at)) {
-            self.schedule(now, table, id);
+            self.schedule(now, destinations, id);
             at += 1;
         }
     }
 
-    pub fn schedule_all(&mut self, now: Millis, table: &Destinations) {
+    pub fn schedule_all(&mut self, now: Millis, destinations: &Destinations) {
         for id in (0..).map(QueueId).take(self.queues.len()) {
-            self.schedule(now, table, id);
+            self.schedule(now, destinations, id);
         }
     }
 
     /// Marks a queue as ready, sets its timer, or leaves it to wait for an event.
-    pub fn schedule(&mut self, now: Millis, table: &Destinations, id: QueueId) {
-        let next_send = self.next_send(now, table, &self.queues[id.0 as usize]);
+    pub fn schedule(&mut self, now: Millis, destinations: &Destinations, id: QueueId) {
+        let next_send = self.next_send(now, destinations, &self.queues[id.0 as usize]);
         let queue = &mut self.queues[id.0 as usize];
-        if let Some(order) = queue.ready.take() {
-            self.ready.remove(&(order, id));
+        if let Some(sequence) = queue.ready.take() {
+            self.ready.remove(&(sequence, id));
         }
         if let Some(at) = queue.timer.take() {
             self.timers.remove(&(at, id));
         }
-        let Some((at, order)) = next_send else { return };
+        let Some((at, sequence)) = next_send else { return };
         if at <= now {
-            queue.ready = Some(order);
-            self.ready.insert((order, id));
+            queue.ready = Some(sequence);
+            self.ready.insert((sequence, id));
         } else {
             queue.timer = Some(at);
             self.timers.insert((at, id));
         }
     }
 
-    /// When a queue can send, and the order of its first group.
-    fn next_send(&self, now: Millis, table: &Destinations, queue: &Queue) -> Option<(Millis, u64)> {
-        let record = table.at(queue.dest);
-        let order = queue.next_order().filter(|_| !queue.outstanding && !record.is_held)?;
-        let count = record.live_partitions()?;
-        if queue.target(count, self.by_id).is_none() || self.must_yield(queue, count) {
+    /// The earliest time at which a queue can send, and the sequence number of its first group.
+    /// Returns `None` if it must wait for an event.
+    fn next_send(
+        &self,
+        now: Millis,
+        destinations: &Destinations,
+        queue: &PartitionQueue,
+    ) -> Option<(Millis, u64)> {
+        let entry = destinations.at(queue.dest);
+        let sequence = queue.next_sequence().filter(|_| !queue.outstanding && !entry.is_held)?;
+        let count = entry.live_partitions()?;
+        if queue.target(count, self.by_id).is_none() || self.must_wait_for_sibling(queue, count) {
             return None;
         }
-        let at = match record.breaker.permit(now) {
+        let at = match entry.breaker.permit(now) {
             Permit::Yes => queue.not_before,
-            // The server asked for a short pause, and an earlier probe would get the same reply.
-            Permit::Probe if queue.pauses > 0 => queue.not_before,
+            // The server asked for a short delay, and would give an earlier probe the same reply.
+            Permit::Probe if queue.quick_retries > 0 => queue.not_before,
             Permit::Probe => now,
             Permit::At(until) => until,
             Permit::Wait => return None,
         };
-        Some((at, order))
+        Some((at, sequence))
     }
 
-    /// After a topic shrinks to `count` partitions, two queues can share a target partition. A
-    /// queue then waits for the other if that has a send outstanding or its partition is gone.
-    fn must_yield(&self, queue: &Queue, count: u32) -> bool {
+    /// Whether a queue must wait for another one. After a topic shrinks to `count` partitions, two
+    /// queues can send to the same partition. One then waits while the other has a send
+    /// outstanding, or holds the older messages of a removed partition.
+    fn must_wait_for_sibling(&self, queue: &PartitionQueue, count: u32) -> bool {
         // In ordered mode only the oldest group is sent, so waiting for a newer one would deadlock.
         if !self.resized.contains(&queue.dest) || self.is_ordered {
             return false;

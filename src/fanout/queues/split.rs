@@ -1,8 +1,8 @@
 //! Splits the head of a queue when the destination does not accept a send of its size. The parts
 //! keep their messages' ids and order, and their batch is complete when all of them are acked.
 
-use super::ledger::Ledger;
-use super::queue::{Item, Queue, Sealed};
+use super::pending_batches::PendingBatches;
+use super::queue::{MergedRecord, PartitionQueue, QueuedGroup};
 use crate::fanout::breaker::Breaker;
 use crate::fanout::group::Content;
 use crate::fanout::send_limit::Resets;
@@ -16,9 +16,9 @@ const LARGE_GROUP: usize = 4 << 20;
 
 /// Whether the next record is a single group above [`LARGE_GROUP`]. Splitting it would keep three
 /// copies of its large message in memory.
-pub(super) fn has_large_message(queue: &Queue) -> bool {
-    match (&queue.sealed, queue.head()) {
-        (Some(sealed), _) => sealed.batches.len() == 1 && sealed.relay.len() > LARGE_GROUP,
+pub(super) fn has_large_message(queue: &PartitionQueue) -> bool {
+    match (&queue.merged, queue.head()) {
+        (Some(merged), _) => merged.batches.len() == 1 && merged.relay.len() > LARGE_GROUP,
         (None, Some(Content::Batch(group))) => group.record_len() > LARGE_GROUP,
         (None, _) => false,
     }
@@ -26,71 +26,87 @@ pub(super) fn has_large_message(queue: &Queue) -> bool {
 
 /// Makes the queue's next record at most `most` bytes long, unless that is a single message.
 #[cold]
-pub(super) fn fit_head(queue: &mut Queue, ledger: &mut Ledger, most: usize) {
-    let is_large = |sealed: &&Sealed| sealed.relay.len() > most && sealed.relay.count() > 1;
-    if let Some(groups) = queue.sealed.as_ref().filter(is_large).and_then(|it| unseal(it, &[]))
-        && let Some(sealed) = queue.sealed.take()
+pub(super) fn split_head_to_fit(
+    queue: &mut PartitionQueue,
+    pending_batches: &mut PendingBatches,
+    most: usize,
+) {
+    let is_large = |merged: &&MergedRecord| merged.relay.len() > most && merged.relay.count() > 1;
+    if let Some(groups) =
+        queue.merged.as_ref().filter(is_large).and_then(|merged| unmerge(merged, &[]))
+        && let Some(merged) = queue.merged.take()
     {
-        replace(queue, ledger, groups, sealed.cost, &sealed.batches);
+        replace(queue, pending_batches, groups, merged.cost, &merged.batches);
     }
-    if queue.sealed.is_none()
+    if queue.merged.is_none()
         && let Some(parts) = queue.items.front().and_then(|item| split(item, most))
         && let Some(whole) = queue.items.pop_front()
     {
-        replace(queue, ledger, parts, whole.cost(), &[whole.batch]);
+        replace(queue, pending_batches, parts, whole.cost(), &[whole.batch]);
     }
 }
 
-/// Puts a record that was not sent back into its queue, without the `omitted` messages. Those have
-/// reached the destination, which therefore works.
-pub(super) fn omit(
-    queue: &mut Queue,
-    ledger: &mut Ledger,
-    sealed: Sealed,
+/// Returns a record that was not sent to its queue, without the messages whose flag in `omitted` is
+/// set. Those were found at the destination, which also counts as a success for its circuit
+/// breaker.
+pub(super) fn requeue_without(
+    queue: &mut PartitionQueue,
+    pending_batches: &mut PendingBatches,
+    merged: MergedRecord,
     omitted: &[bool],
-    (now, breaker): (Millis, &mut Breaker),
+    now: Millis,
+    breaker: &mut Breaker,
 ) {
-    let Some(groups) = omitted.contains(&true).then(|| unseal(&sealed, omitted)).flatten() else {
+    let Some(groups) = omitted.contains(&true).then(|| unmerge(&merged, omitted)).flatten() else {
         breaker.undecided(now);
-        queue.sealed = Some(sealed);
+        queue.merged = Some(merged);
         return;
     };
     breaker.succeeded();
     queue.reset_backoff();
     queue.resets = Resets::default();
-    replace(queue, ledger, groups, sealed.cost, &sealed.batches);
+    replace(queue, pending_batches, groups, merged.cost, &merged.batches);
 }
 
-/// Puts `parts` at the front of the queue, in place of groups of these batches and this cost.
-fn replace(queue: &mut Queue, ledger: &mut Ledger, parts: Vec<Item>, cost: usize, batches: &[u64]) {
+/// Puts `parts` at the front of the queue. They replace groups that belonged to `batches` and
+/// occupied `cost` bytes.
+fn replace(
+    queue: &mut PartitionQueue,
+    pending_batches: &mut PendingBatches,
+    parts: Vec<QueuedGroup>,
+    cost: usize,
+    batches: &[u64],
+) {
     for part in parts.into_iter().rev() {
-        if ledger.contains(part.batch) {
-            ledger.add(&part);
+        if pending_batches.contains(part.batch) {
+            pending_batches.add(&part);
             queue.items.push_front(part);
         }
     }
-    ledger.release(cost);
-    batches.iter().for_each(|batch| ledger.finish(*batch));
+    pending_batches.release(cost);
+    batches.iter().for_each(|batch| pending_batches.finish(*batch));
 }
 
-/// The groups that were merged into a record, without the `omitted` messages.
-fn unseal(sealed: &Sealed, omitted: &[bool]) -> Option<Vec<Item>> {
-    let records = scan(&sealed.relay.stored(0, 0, 0), Verify::FramingOnly).ok()?;
+/// Takes a merged record apart into its groups, leaving out the messages whose flag in `omitted` is
+/// set.
+fn unmerge(merged: &MergedRecord, omitted: &[bool]) -> Option<Vec<QueuedGroup>> {
+    let records = scan(&merged.relay.stored(0, 0, 0), Verify::FramingOnly).ok()?;
     let mut messages = records.iter().flat_map(Record::messages).enumerate();
     let mut groups = Vec::new();
-    for (&batch, &count) in sealed.batches.iter().zip(&sealed.counts) {
+    for (&batch, &count) in merged.batches.iter().zip(&merged.counts) {
         let (mut group, all) = (BatchBuilder::default(), messages.by_ref().take(count as usize));
         for (_, message) in all.filter(|(at, _)| omitted.get(*at) != Some(&true)) {
             let body = copy_of(message.payload, message.user_headers);
             group.add(message.id, message.origin_timestamp, usize::MAX, body).ok()?;
         }
-        groups.extend((!group.is_empty()).then(|| item(sealed.order, batch, group)));
+        groups.extend((!group.is_empty()).then(|| item(merged.sequence, batch, group)));
     }
     Some(groups)
 }
 
-/// The parts of a group above `most` bytes.
-fn split(whole: &Item, most: usize) -> Option<Vec<Item>> {
+/// Splits a group into parts of at most `most` bytes. Returns `None` if it is small enough or has
+/// only one message.
+fn split(whole: &QueuedGroup, most: usize) -> Option<Vec<QueuedGroup>> {
     let Content::Batch(group) = &whole.content else { return None };
     if group.record_len() <= most || group.count() == 1 {
         return None;
@@ -100,13 +116,13 @@ fn split(whole: &Item, most: usize) -> Option<Vec<Item>> {
         part.push(message);
         if part.record_len() > most && part.count() > 1 {
             let next = part.take_last();
-            parts.push(item(whole.order, whole.batch, std::mem::replace(&mut part, next)));
+            parts.push(item(whole.sequence, whole.batch, std::mem::replace(&mut part, next)));
         }
     }
-    parts.push(item(whole.order, whole.batch, part));
+    parts.push(item(whole.sequence, whole.batch, part));
     Some(parts)
 }
 
-fn item(order: u64, batch: u64, group: BatchBuilder) -> Item {
-    Item { order, batch, content: Content::Batch(group.compact().0) }
+fn item(sequence: u64, batch: u64, group: BatchBuilder) -> QueuedGroup {
+    QueuedGroup { sequence, batch, content: Content::Batch(group.compact().0) }
 }

@@ -30,7 +30,7 @@ fn settings() -> QueueOptions {
 
 /// Queues for destinations A, B and C, with 4 partitions each by default.
 struct World {
-    table: Destinations,
+    destinations: Destinations,
     queues: PartitionQueues,
     rng: fastrand::Rng,
     now: Millis,
@@ -39,13 +39,14 @@ struct World {
 impl World {
     fn new(settings: QueueOptions) -> World {
         let cool_down = Duration::from_secs(30);
-        let mut table = Destinations::new(16, BreakerPlan { failure_threshold: 5, cool_down });
+        let mut destinations =
+            Destinations::new(16, BreakerPlan { failure_threshold: 5, cool_down });
         for topic in ["a", "b", "c"] {
-            let dest = table.admit("s", topic).unwrap();
-            table.at_mut(dest).facts = facts(4);
+            let dest = destinations.admit("s", topic).unwrap();
+            destinations.at_mut(dest).facts = facts(4);
         }
         let (rng, now) = (fastrand::Rng::with_seed(7), Millis(0));
-        World { table, queues: PartitionQueues::new(settings), rng, now }
+        World { destinations, queues: PartitionQueues::new(settings), rng, now }
     }
 
     /// A batch of one group for each of these: destination, partition, message ids.
@@ -53,11 +54,11 @@ impl World {
         let group = |(dest, partition, ids): &(DestId, u32, &[u128])| {
             batch_group(*dest, Target::Partition(*partition), ids)
         };
-        self.queues.submit(self.now, &self.table, groups.iter().map(group).collect())
+        self.queues.submit(self.now, &self.destinations, groups.iter().map(group).collect())
     }
 
     fn next(&mut self) -> Option<Send> {
-        self.queues.next(self.now, &mut self.table)
+        self.queues.next(self.now, &mut self.destinations)
     }
 
     /// Ids of the next send; it stays outstanding.
@@ -67,12 +68,14 @@ impl World {
     }
 
     fn ack(&mut self, queue: QueueId, offset: u64) -> Acked {
-        self.queues.acked(self.now, &mut self.table, queue, offset).expect("it was outstanding")
+        self.queues
+            .acked(self.now, &mut self.destinations, queue, offset)
+            .expect("it was outstanding")
     }
 
     fn fail(&mut self, queue: QueueId, failure: Failure) -> bool {
         let rng = &mut self.rng;
-        self.queues.failed(self.now, &mut self.table, queue, &failure, rng).unwrap().1
+        self.queues.failed(self.now, &mut self.destinations, queue, &failure, rng).unwrap().1
     }
 
     fn wait(&mut self, time: Duration) {
@@ -164,7 +167,7 @@ fn pauses_follow_the_failure() {
         world.sent();
         expected = (expected * 2).min(1_000);
     }
-    assert_eq!(world.table.at(A).breaker.failures(), 0, "a lost leader is not counted");
+    assert_eq!(world.destinations.at(A).breaker.failures(), 0, "a lost leader is not counted");
     for (nth, longest) in [1, 2, 4, 8].into_iter().enumerate() {
         world.fail(queue, Failure::TimedOut);
         let wait = world.queues.wake_at().unwrap() - world.now;
@@ -233,7 +236,7 @@ fn a_probe_that_is_not_accepted_waits_like_any_send() {
 #[test]
 fn failing_destinations_take_half_of_the_places_at_most() {
     let mut world = World::new(QueueOptions { concurrent: 4, ..settings() });
-    world.table.at_mut(A).breaker.failed(Millis(0));
+    world.destinations.at_mut(A).breaker.failed(Millis(0));
     let groups: Vec<(DestId, u32, &[u128])> =
         (0..4).map(|p| (A, p, &[1][..])).chain((0..4).map(|p| (B, p, &[2][..]))).collect();
     world.submit(&groups);
@@ -257,17 +260,17 @@ fn the_oldest_head_goes_first() {
 #[test]
 fn what_waits_for_its_topic_falls_apart_by_its_wishes() {
     let mut world = World::new(settings());
-    world.table.at_mut(A).facts = None;
+    world.destinations.at_mut(A).facts = None;
     let hash = |partition: u32| PartitionRequest::Hash(partition + 4);
     let requests = vec![hash(0), hash(1), PartitionRequest::Balanced, hash(0)];
     let first = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
     let second = batch_group(A, Target::Later(vec![hash(1)]), &[5]);
-    world.queues.submit(world.now, &world.table, vec![first]);
-    world.queues.submit(world.now, &world.table, vec![second]);
+    world.queues.submit(world.now, &world.destinations, vec![first]);
+    world.queues.submit(world.now, &world.destinations, vec![second]);
     assert!(world.next().is_none() && world.queues.waits_for(A));
-    world.table.at_mut(A).facts = facts(2);
-    world.table.at_mut(A).turn = 1;
-    world.queues.resolved(world.now, &world.table, A);
+    world.destinations.at_mut(A).facts = facts(2);
+    world.destinations.at_mut(A).turn = 1;
+    world.queues.resolved(world.now, &world.destinations, A);
     let (p0, p1) = (world.sent(), world.sent());
     assert_eq!((p0.1, p1.1), (vec![1, 4], vec![2, 3, 5]), "each partition in the order of rows");
     world.ack(p0.0, 0);
@@ -280,7 +283,7 @@ fn what_waits_for_its_topic_falls_apart_by_its_wishes() {
 fn ids_outside_their_topic_wait_alone_or_are_given_back() {
     let outside = |outside| {
         let mut world = World::new(QueueOptions { outside, by_id: true, ..settings() });
-        world.table.at_mut(A).facts = None;
+        world.destinations.at_mut(A).facts = None;
         let requests = vec![
             PartitionRequest::Id(0),
             PartitionRequest::Id(9),
@@ -288,9 +291,9 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
             PartitionRequest::Id(0),
         ];
         let group = batch_group(A, Target::Later(requests), &[1, 2, 3, 4]);
-        world.queues.submit(world.now, &world.table, vec![group]);
-        world.table.at_mut(A).facts = facts(2);
-        world.queues.resolved(world.now, &world.table, A);
+        world.queues.submit(world.now, &world.destinations, vec![group]);
+        world.destinations.at_mut(A).facts = facts(2);
+        world.queues.resolved(world.now, &world.destinations, A);
         let (queue, sent) = world.sent();
         assert_eq!(sent, [1, 4], "the others still go");
         world.ack(queue, 0);
@@ -299,18 +302,18 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
         world
     };
     let mut world = outside(Disposition::Keep);
-    let stuck = world.queues.stuck(&world.table, A);
+    let stuck = world.queues.stuck(&world.destinations, A);
     assert_eq!(stuck, Some(Reason::PartitionIdOutOfRange));
-    world.table.at_mut(A).facts = facts(10);
-    world.queues.refresh(world.now, &world.table, A);
+    world.destinations.at_mut(A).facts = facts(10);
+    world.queues.refresh(world.now, &world.destinations, A);
     assert_eq!(world.sent().1, [2], "the topic has grown");
     let mut world = outside(Disposition::Drop);
     let given = world.queues.take_outside();
     assert_eq!(given.len(), 2);
     let (dest, letter) = (B, batch_group(B, Target::Partition(0), &[3]));
     let Content::Batch(letter) = letter.content else { panic!("messages") };
-    world.queues.settle_outside(world.now, &world.table, &given[0], None);
-    world.queues.settle_outside(world.now, &world.table, &given[1], Some((dest, letter)));
+    world.queues.settle_outside(world.now, &world.destinations, &given[0], None);
+    world.queues.settle_outside(world.now, &world.destinations, &given[1], Some((dest, letter)));
     let (queue, sent) = world.sent();
     assert_eq!((sent, world.queues.complete()), (vec![3], 0));
     world.ack(queue, 0);
@@ -323,16 +326,16 @@ fn a_stone_holds_its_lane_and_no_other() {
     let blocker =
         Group { dest: A, target: Target::Partition(0), content: Content::Stone(Reason::TooLarge) };
     world.submit(&[(A, 0, &[1])]);
-    world.queues.submit(world.now, &world.table, vec![blocker]);
+    world.queues.submit(world.now, &world.destinations, vec![blocker]);
     world.submit(&[(A, 0, &[2]), (A, 1, &[3])]);
     let (first, sent) = world.sent();
     assert_eq!(sent, [1], "what came before it goes, alone");
     assert_eq!(world.sent().1, [3]);
     world.ack(first, 0);
     assert!(world.next().is_none());
-    assert_eq!(world.queues.stuck(&world.table, A), Some(Reason::TooLarge));
+    assert_eq!(world.queues.stuck(&world.destinations, A), Some(Reason::TooLarge));
     assert_eq!((world.queues.complete(), world.queues.pinned_by()), (1, Some(A)));
-    world.queues.abandon(world.now, &world.table, 1);
+    world.queues.abandon(world.now, &world.destinations, 1);
     assert_eq!(world.sent().1, [2], "until it is given up");
 }
 
@@ -361,7 +364,7 @@ fn what_is_given_up_is_never_sent_again() {
     world.submit(&[(A, 0, &[3])]);
     world.submit(&[(A, 0, &[4])]);
     world.fail(a, Failure::TimedOut);
-    world.queues.abandon(world.now, &world.table, 1);
+    world.queues.abandon(world.now, &world.destinations, 1);
     assert_eq!(world.queues.complete(), 2);
     world.fail(b, Failure::TimedOut);
     world.wait(Duration::from_secs(60));
@@ -382,11 +385,11 @@ fn what_is_given_up_leaves_a_send_that_it_shares_with_later_batches() {
             let (queue, ids) = world.sent();
             assert_eq!(ids, left);
             if is_out {
-                world.queues.abandon(world.now, &world.table, through);
+                world.queues.abandon(world.now, &world.destinations, through);
             }
             world.fail(queue, Failure::TimedOut);
             if !is_out {
-                world.queues.abandon(world.now, &world.table, through);
+                world.queues.abandon(world.now, &world.destinations, through);
             }
             world.wait(Duration::from_secs(60));
         }
@@ -399,13 +402,13 @@ fn what_is_given_up_leaves_a_send_that_it_shares_with_later_batches() {
 #[test]
 fn with_one_place_the_parts_of_a_group_whose_topic_was_not_known_keep_its_turn() {
     let mut world = World::new(QueueOptions { concurrent: 1, ..settings() });
-    world.table.at_mut(A).facts = None;
+    world.destinations.at_mut(A).facts = None;
     let later = Target::Later(vec![PartitionRequest::Hash(0), PartitionRequest::Hash(1)]);
-    world.queues.submit(world.now, &world.table, vec![batch_group(A, later, &[1, 2])]);
+    world.queues.submit(world.now, &world.destinations, vec![batch_group(A, later, &[1, 2])]);
     world.submit(&[(B, 0, &[3])]);
     assert!(world.next().is_none());
-    world.table.at_mut(A).facts = facts(4);
-    world.queues.resolved(world.now, &world.table, A);
+    world.destinations.at_mut(A).facts = facts(4);
+    world.queues.resolved(world.now, &world.destinations, A);
     for id in 1..=3 {
         let (queue, ids) = world.sent();
         assert_eq!(ids, [id]);
@@ -481,12 +484,12 @@ fn hashed_keys_of_a_partition_that_is_gone_go_on() {
     let mut world = World::new(settings());
     world.submit(&[(A, 3, &[1])]);
     let (queue, _) = world.sent();
-    world.table.at_mut(A).facts = None;
+    world.destinations.at_mut(A).facts = None;
     world.fail(queue, Failure::Refused(3007));
     world.wait(Duration::from_secs(9));
     assert!(world.next().is_none(), "the topic is looked at first");
-    world.table.at_mut(A).facts = facts(2);
-    world.queues.resolved(world.now, &world.table, A);
+    world.destinations.at_mut(A).facts = facts(2);
+    world.queues.resolved(world.now, &world.destinations, A);
     let send = world.next().unwrap();
     assert_eq!((send.partition, ids(&send.relay)), (1, vec![1]));
 }
@@ -522,7 +525,7 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
         world.submit(&[(A, 3, &[1]), (A, 1, &[2]), (A, 0, &[3])]);
         world.submit(&[(A, 3, &[4]), (B, 0, &[5])]);
         let sends = [world.sent(), world.sent(), world.sent()];
-        world.table.at_mut(A).facts = None;
+        world.destinations.at_mut(A).facts = None;
         for (queue, _) in sends {
             world.fail(queue, Failure::Refused(2010));
         }
@@ -530,9 +533,9 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
         world.submit(&[(A, 3, &[6])]);
         let later =
             batch_group(A, Target::Later(vec![PartitionRequest::Hash(count * 4 + now_to)]), &[7]);
-        world.queues.submit(world.now, &world.table, vec![later]);
-        world.table.at_mut(A).facts = facts(count);
-        world.queues.resolved(world.now, &world.table, A);
+        world.queues.submit(world.now, &world.destinations, vec![later]);
+        world.destinations.at_mut(A).facts = facts(count);
+        world.queues.resolved(world.now, &world.destinations, A);
         world.submit(&[(A, now_to, &[8])]);
         assert_eq!(world.sent().1, [5], "others are not concerned");
         world.ack(QueueId(3), 0);
@@ -558,7 +561,7 @@ fn what_was_placed_by_another_number_of_partitions_goes_first_one_at_a_time() {
 #[test]
 fn a_group_for_a_partition_that_is_gone_is_waited_for() {
     let mut world = World::new(settings());
-    world.table.at_mut(A).facts = facts(2);
+    world.destinations.at_mut(A).facts = facts(2);
     world.submit(&[(A, 3, &[1]), (A, 1, &[2]), (A, 0, &[3])]);
     let (queue, first) = world.sent();
     assert_eq!(first, [1]);
@@ -575,7 +578,7 @@ fn what_goes_nowhere_keeps_nothing_waiting() {
     let (queue, sent) = world.sent();
     assert_eq!(sent, [2]);
     world.ack(queue, 0);
-    world.table.at_mut(A).facts = facts(2);
+    world.destinations.at_mut(A).facts = facts(2);
     world.submit(&[(A, 1, &[3])]);
     assert_eq!(world.sent().1, [3]);
 }

@@ -1,4 +1,4 @@
-//! Encodes a payload as Iggy's connectors runtime does for the schemas `avro` and `proto`.
+//! Encodes a payload as Iggy's connectors runtime does for the schemas `write_avro` and `proto`.
 
 #[cfg(test)]
 mod tests;
@@ -19,21 +19,21 @@ const BYTES_VALUE: &str = "type.googleapis.com/google.protobuf.BytesValue";
 /// The keys of the fields `type_url` and `value` of `google.protobuf.Any`.
 const ANY_KEYS: [u8; 2] = [0x0a, 0x12];
 
-/// The innermost field whose value does not fit its Avro type: the start of its name, followed by
-/// zeros. It is empty for the payload itself.
+/// Names the innermost field whose value does not fit its Avro type. It holds the first bytes of
+/// the name, padded with zeros, and is all zeros if the payload itself does not fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Misfit([u8; 23]);
+pub(crate) struct AvroMismatch([u8; 23]);
 
-impl Misfit {
-    fn within(mut self, field: &str) -> Misfit {
-        if self == Misfit::default() {
+impl AvroMismatch {
+    fn in_field(mut self, field: &str) -> AvroMismatch {
+        if self == AvroMismatch::default() {
             self.0.iter_mut().zip(field.bytes()).for_each(|(place, byte)| *place = byte);
         }
         self
     }
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for AvroMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match String::from_utf8_lossy(&self.0).trim_end_matches('\0') {
             "" => f.write_str("the payload"),
@@ -52,37 +52,42 @@ pub(crate) fn encode(
     let text = || str::from_utf8(payload).map_err(|_| ScanError::NotText);
     let json = || {
         let parsed = serde_json::from_str::<&RawValue>(text()?);
-        parsed.map(RawValue::get).map_err(|error| ScanError::Malformed(offset(payload, &error)))
+        parsed
+            .map(RawValue::get)
+            .map_err(|error| ScanError::Malformed(error_offset(payload, &error)))
     };
     match encoding {
         PayloadEncoding::Avro(root) => {
-            avro(root, json()?, out).map_err(ScanError::Misfit)?;
+            write_avro(root, json()?, out).map_err(ScanError::Misfit)?;
             if out.len() > MAX_REQUEST {
                 return Err(ScanError::TooLong);
             }
-            // Iggy stores no empty payload.
+            // Refuse an empty datum, because Iggy does not store a message with an empty payload.
             if out.is_empty() {
-                return Err(ScanError::Misfit(Misfit::default()));
+                return Err(ScanError::Misfit(AvroMismatch::default()));
             }
         }
-        PayloadEncoding::ProtoJson => any(STRING_VALUE, compact(json()?)?.as_bytes(), out),
+        PayloadEncoding::ProtoJson => {
+            write_protobuf_any(STRING_VALUE, compact(json()?)?.as_bytes(), out)
+        }
         PayloadEncoding::ProtoText => {
             let (text, millis) = (serde_json::Value::from(text()?), origin_us / 1000);
             let value = format!(r#"{{"text":{text},"timestamp":{millis},"encoding":"utf-8"}}"#);
-            any(STRING_VALUE, value.as_bytes(), out);
+            write_protobuf_any(STRING_VALUE, value.as_bytes(), out);
         }
-        PayloadEncoding::ProtoBytes => any(BYTES_VALUE, payload, out),
+        PayloadEncoding::ProtoBytes => write_protobuf_any(BYTES_VALUE, payload, out),
     }
     Ok(())
 }
 
-fn offset(json: &[u8], error: &serde_json::Error) -> usize {
+fn error_offset(json: &[u8], error: &serde_json::Error) -> usize {
     let lines = json.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
     lines.map(<[u8]>::len).sum::<usize>() + error.column().saturating_sub(1)
 }
 
-/// As in Iggy, `value` is bare, and not the message that `type_url` names.
-fn any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
+/// Writes a `google.protobuf.Any`. As in Iggy's connectors, `value` holds the raw bytes, and not
+/// the protobuf message that `type_url` names.
+fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
     for (key, bytes) in ANY_KEYS.into_iter().zip([type_url.as_bytes(), value]) {
         if !bytes.is_empty() {
             out.push(key);
@@ -92,8 +97,8 @@ fn any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Well-formed JSON as Iggy writes it again: no white space, the fewest escapes, and the shortest
-/// digits of each float. A number that Iggy cannot read stays as it is.
+/// Rewrites well-formed JSON as Iggy's connectors do: without white space, with the fewest escapes,
+/// and with the shortest digits of each float. A number that they could not parse stays as it is.
 fn compact(json: &str) -> Result<String, ScanError> {
     let (mut out, mut rest) = (String::with_capacity(json.len()), json);
     while let Some(first) = rest.bytes().next() {
@@ -106,9 +111,9 @@ fn compact(json: &str) -> Result<String, ScanError> {
                 len = strings.byte_offset();
             }
             b'-' | b'0'..=b'9' => {
-                len = rest.bytes().take_while(|it| b"0123456789+-.eE".contains(it)).count();
+                len = rest.bytes().take_while(|byte| b"0123456789+-.eE".contains(byte)).count();
                 let number = &rest[..len];
-                let float = number.parse::<f64>().ok().filter(|it| it.is_finite());
+                let float = number.parse::<f64>().ok().filter(|float| float.is_finite());
                 match float.filter(|_| number.contains(['.', 'e', 'E'])) {
                     Some(float) => out.push_str(ryu::Buffer::new().format_finite(float)),
                     None => out.push_str(unsigned_zero(number)),
@@ -122,92 +127,94 @@ fn compact(json: &str) -> Result<String, ScanError> {
     Ok(out)
 }
 
-/// Iggy reads `-0` as an integer.
+/// Turns `-0` into `0`, because Iggy's connectors parse it as an integer.
 fn unsigned_zero(number: &str) -> &str {
     if number == "-0" { "0" } else { number }
 }
 
 /// Appends the Avro datum of one well-formed JSON value.
-fn avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), Misfit> {
-    let float = || fitting(unsigned_zero(json).parse::<f64>().ok().filter(|it| it.is_finite()));
+fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), AvroMismatch> {
+    let float =
+        || or_mismatch(unsigned_zero(json).parse::<f64>().ok().filter(|float| float.is_finite()));
     match kind {
         AvroType::Null => parse::<()>(json)?,
         AvroType::Boolean => out.push(parse::<bool>(json)?.into()),
-        AvroType::Int => long(fitting(json.parse::<i32>().ok())?.into(), out),
-        AvroType::Long => long(fitting(json.parse().ok())?, out),
+        AvroType::Int => write_long(or_mismatch(json.parse::<i32>().ok())?.into(), out),
+        AvroType::Long => write_long(or_mismatch(json.parse().ok())?, out),
         AvroType::Float => out.extend((float()? as f32).to_le_bytes()),
         AvroType::Double => out.extend(float()?.to_le_bytes()),
         AvroType::Bytes if json.starts_with('[') => bytes(&parse::<Vec<u8>>(json)?, out),
         AvroType::Bytes | AvroType::String => bytes(parse::<String>(json)?.as_bytes(), out),
         AvroType::Enum(symbols) => {
             let symbol: String = parse(json)?;
-            long(fitting(symbols.iter().position(|it| *it == symbol))? as i64, out);
+            write_long(or_mismatch(symbols.iter().position(|known| *known == symbol))? as i64, out);
         }
         AvroType::Array(kind) => {
             let items: Vec<&RawValue> = parse(json)?;
-            block(items.iter(), out, |item, out| avro(kind, item.get(), out))?;
+            write_block(items.iter(), out, |item, out| write_avro(kind, item.get(), out))?;
         }
-        AvroType::Map(kind) => block(members(json)?.iter(), out, |(key, value), out| {
+        AvroType::Map(kind) => write_block(members(json)?.iter(), out, |(key, value), out| {
             bytes(key.as_bytes(), out);
-            avro(kind, value.get(), out)
+            write_avro(kind, value.get(), out)
         })?,
         AvroType::Record(fields) => {
             let members = members(json)?;
             for (name, kind) in fields {
-                let value = members.get(name).map_or("null", |it| it.get());
-                avro(kind, value, out).map_err(|misfit| misfit.within(name))?;
+                let value = members.get(name).map_or("null", |member| member.get());
+                write_avro(kind, value, out).map_err(|mismatch| mismatch.in_field(name))?;
             }
         }
         AvroType::Union(branches) => {
-            let (start, mut innermost) = (out.len(), Misfit::default());
+            let (start, mut innermost) = (out.len(), AvroMismatch::default());
             for (index, kind) in (0..).zip(branches) {
-                long(index, out);
-                match avro(kind, json, out) {
+                write_long(index, out);
+                match write_avro(kind, json, out) {
                     Ok(()) => return Ok(()),
-                    Err(misfit) if innermost == Misfit::default() => innermost = misfit,
+                    Err(mismatch) if innermost == AvroMismatch::default() => innermost = mismatch,
                     Err(_) => {}
                 }
                 out.truncate(start);
             }
             return Err(innermost);
         }
-        AvroType::Opaque => return Err(Misfit::default()),
+        AvroType::Opaque => return Err(AvroMismatch::default()),
     }
     Ok(())
 }
 
-fn fitting<T>(value: Option<T>) -> Result<T, Misfit> {
-    value.ok_or_else(Misfit::default)
+fn or_mismatch<T>(value: Option<T>) -> Result<T, AvroMismatch> {
+    value.ok_or_else(AvroMismatch::default)
 }
 
-fn parse<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, Misfit> {
-    fitting(serde_json::from_str(json).ok())
+fn parse<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, AvroMismatch> {
+    or_mismatch(serde_json::from_str(json).ok())
 }
 
-fn members(json: &str) -> Result<BTreeMap<String, &RawValue>, Misfit> {
+fn members(json: &str) -> Result<BTreeMap<String, &RawValue>, AvroMismatch> {
     parse(json)
 }
 
-/// One block with all items, and the empty one that ends an array or a map. Absent fields can make
-/// the datum far longer than the JSON, so nothing is added to one that is too long to send.
-fn block<T>(
+/// Writes the items of an Avro array or map as one block, followed by the empty block that ends it.
+/// It stops adding items once the datum is too long to send, because absent fields can make it far
+/// longer than the JSON.
+fn write_block<T>(
     mut items: impl ExactSizeIterator<Item = T>,
     out: &mut Vec<u8>,
-    mut write: impl FnMut(T, &mut Vec<u8>) -> Result<(), Misfit>,
-) -> Result<(), Misfit> {
+    mut write: impl FnMut(T, &mut Vec<u8>) -> Result<(), AvroMismatch>,
+) -> Result<(), AvroMismatch> {
     if items.len() > 0 {
-        long(items.len() as i64, out);
+        write_long(items.len() as i64, out);
     }
     items.try_for_each(|item| if out.len() > MAX_REQUEST { Ok(()) } else { write(item, out) })?;
-    long(0, out);
+    write_long(0, out);
     Ok(())
 }
 
-fn long(value: i64, out: &mut Vec<u8>) {
+fn write_long(value: i64, out: &mut Vec<u8>) {
     encode_varint(((value << 1) ^ (value >> 63)) as u64, out);
 }
 
 fn bytes(value: &[u8], out: &mut Vec<u8>) {
-    long(value.len() as i64, out);
+    write_long(value.len() as i64, out);
     out.extend_from_slice(value);
 }

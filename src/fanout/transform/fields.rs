@@ -1,13 +1,14 @@
-//! What the field transforms do to a payload.
+//! Edits a JSON payload for the transforms that add, update, delete, filter or unwrap fields.
 
 use std::io::Write as _;
 
 use serde_json::Value;
 use twox_hash::XxHash3_128;
 
-use super::object::{Change, Object, ObjectBuffers};
+use super::object::{JsonObject, ObjectBuffers, ValueChange};
 use super::scan::{
-    MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, Scanner, is_encoded, type_of, type_of_payload,
+    JsonScanner, MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, is_json_in_string, type_of,
+    type_of_payload,
 };
 use crate::batch::Uuid;
 use crate::config::{
@@ -16,25 +17,25 @@ use crate::config::{
 };
 use crate::time::UnixMicros;
 
-/// Applies one field transform to one payload. Its methods append to `out` only what replaces a
-/// value, and `arrays` counts the arrays around that value.
-pub(super) struct Editor<'s> {
-    pub scanner: &'s mut Scanner,
-    /// Idle buffers. Each object that is being edited takes one.
+/// Applies one field transform to one payload. Its methods write to `out` only if they replace a
+/// value. Their parameter `arrays` is the number of arrays that enclose the value.
+pub(super) struct FieldEditor<'s> {
+    pub scanner: &'s mut JsonScanner,
+    /// Spare buffers. Each nested object takes one while it is edited.
     pub buffers: &'s mut Vec<ObjectBuffers>,
     /// The message's id and origin time.
     pub identity: (u128, u64),
-    /// The size of the payload.
+    /// The size of the original payload, in bytes, against which growth is limited.
     pub size: usize,
 }
 
-impl Editor<'_> {
+impl FieldEditor<'_> {
     pub fn edit(
         &mut self,
         edit: &Edit,
         json: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<Change, ScanError> {
+    ) -> Result<ValueChange, ScanError> {
         let what = match (edit, type_of_payload(json)) {
             (Edit::Object(edit) | Edit::Objects(edit), JsonType::Object) => {
                 return self.object(edit, json, 0, out);
@@ -43,10 +44,10 @@ impl Editor<'_> {
             (Edit::Unwrap(path), JsonType::Object) => {
                 let inner = self.scanner.find(json, path, Nesting::Unlimited)?;
                 out.extend_from_slice(inner.unwrap_or_default());
-                return Ok(if inner.is_some() { Change::Replace } else { Change::Keep });
+                return Ok(if inner.is_some() { ValueChange::Replace } else { ValueChange::Keep });
             }
-            // A tombstone hides no field.
-            _ if json.is_empty() => return Ok(Change::Keep),
+            // An empty payload, such as a tombstone, has no field to remove and is not an error.
+            _ if json.is_empty() => return Ok(ValueChange::Keep),
             (_, JsonType::Null) => None,
             (_, JsonType::Array) => Some("an array"),
             (_, JsonType::String) => Some("a string"),
@@ -54,25 +55,26 @@ impl Editor<'_> {
             (_, JsonType::Number) => Some("a number"),
         };
         self.scanner.find(json, &[], Nesting::Unlimited)?;
-        what.map_or(Ok(Change::Keep), |what| Err(ScanError::NoObject(what)))
+        what.map_or(Ok(ValueChange::Keep), |what| Err(ScanError::NoObject(what)))
     }
 
-    /// Edits a nested value, which is well-formed.
+    /// Applies an edit to a nested value, which is known to be well-formed JSON.
     fn value(
         &mut self,
         edit: &ObjectEdit,
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
-    ) -> Result<Change, ScanError> {
+    ) -> Result<ValueChange, ScanError> {
         let change = match type_of(json) {
             JsonType::Object => self.object(edit, json, arrays, out),
             JsonType::Array => self.array(edit, json, arrays, out),
-            // What is to be deleted may be in it.
-            _ if is_encoded(json) && edit.filter.is_none() && !edit.assigns() => {
+            // The string contains JSON, which may include a field that must be deleted. Report it
+            // instead of letting it pass.
+            _ if is_json_in_string(json) && edit.filter.is_none() && !edit.assigns() => {
                 Err(ScanError::Encoded)
             }
-            _ => Ok(unnamed(edit)),
+            _ => Ok(change_of_unnamed_field(edit)),
         };
         match change {
             Err(ScanError::Malformed(_)) => Err(ScanError::BadKey),
@@ -87,13 +89,13 @@ impl Editor<'_> {
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
-    ) -> Result<Change, ScanError> {
+    ) -> Result<ValueChange, ScanError> {
         if arrays == MAX_ARRAYS {
             return Err(ScanError::TooManyArrays);
         }
-        let (start, mut whole) = (out.len(), Ok(Change::Keep));
+        let (start, mut whole) = (out.len(), Ok(ValueChange::Keep));
         out.push(b'[');
-        Scanner::default().elements(json, |element| {
+        JsonScanner::default().elements(json, |element| {
             if whole.is_err() {
                 return;
             }
@@ -102,16 +104,16 @@ impl Editor<'_> {
                 out.push(b',');
             }
             match self.value(edit, element, arrays + 1, out) {
-                Ok(Change::Keep) => out.extend_from_slice(element),
-                Ok(Change::Remove) => {
+                Ok(ValueChange::Keep) => out.extend_from_slice(element),
+                Ok(ValueChange::Remove) => {
                     out.truncate(end);
-                    whole = Ok(Change::Replace);
+                    whole = Ok(ValueChange::Replace);
                 }
                 other => whole = other,
             }
         })?;
         match whole {
-            Ok(Change::Replace) => out.push(b']'),
+            Ok(ValueChange::Replace) => out.push(b']'),
             _ => out.truncate(start),
         }
         whole
@@ -123,16 +125,16 @@ impl Editor<'_> {
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
-    ) -> Result<Change, ScanError> {
+    ) -> Result<ValueChange, ScanError> {
         let mut buffers = self.buffers.pop().unwrap_or_default();
-        let change = Object::parse(json, self.scanner, &mut buffers).and_then(|object| {
-            let Some(mut object) = object else { return Ok(Change::Keep) };
+        let change = JsonObject::parse(json, self.scanner, &mut buffers).and_then(|object| {
+            let Some(mut object) = object else { return Ok(ValueChange::Keep) };
             self.members(edit, &mut object, arrays)?;
             if !object.is_edited() {
-                return Ok(Change::Keep);
+                return Ok(ValueChange::Keep);
             }
             object.write(out);
-            Ok(Change::Replace)
+            Ok(ValueChange::Replace)
         });
         self.buffers.push(buffers);
         change
@@ -141,30 +143,33 @@ impl Editor<'_> {
     fn members(
         &mut self,
         edit: &ObjectEdit,
-        object: &mut Object<'_>,
+        object: &mut JsonObject<'_>,
         arrays: usize,
     ) -> Result<(), ScanError> {
         let filter = edit.filter.as_ref();
-        if filter.is_some_and(|it| it.patterns.iter().any(|pattern| pattern.value.is_some())) {
-            // Otherwise the removal of a field could uncover an earlier one of the same name.
+        if filter
+            .is_some_and(|filter| filter.patterns.iter().any(|pattern| pattern.value.is_some()))
+        {
+            // Only the last of several fields with one name is tested. Removing it must not uncover
+            // an earlier one.
             object.remove_duplicates();
         }
         object.rewrite(|name, value, out| {
             if edit.deleted.iter().any(|deleted| deleted == name) {
-                return Ok(Change::Remove);
+                return Ok(ValueChange::Remove);
             }
-            if filter.is_some_and(|filter| keeps(filter, name, value, self.scanner)) {
-                return Ok(Change::Keep);
+            if filter.is_some_and(|filter| filter_keeps(filter, name, value, self.scanner)) {
+                return Ok(ValueChange::Keep);
             }
             match edit.nested.iter().find(|nested| nested.key == name) {
                 Some(nested) => self.value(&nested.edit, value, arrays, out),
-                None => Ok(unnamed(edit)),
+                None => Ok(change_of_unnamed_field(edit)),
             }
         })?;
-        for nested in edit.nested.iter().filter(|it| it.edit.assigns()) {
+        for nested in edit.nested.iter().filter(|nested| nested.edit.assigns()) {
             let mut parent = Vec::new();
             if !object.contains(&nested.key)
-                && self.object(&nested.edit, b"{}", arrays, &mut parent)? == Change::Replace
+                && self.object(&nested.edit, b"{}", arrays, &mut parent)? == ValueChange::Replace
             {
                 object.set(&nested.key, &nested.json_key, |out| out.append(&mut parent));
             }
@@ -174,26 +179,28 @@ impl Editor<'_> {
     }
 }
 
-/// What becomes of a value that the edit does not name.
-fn unnamed(edit: &ObjectEdit) -> Change {
-    if edit.filter.is_some() { Change::Remove } else { Change::Keep }
+/// What happens to a field that the edit does not name: a filter removes it, and other edits keep
+/// it.
+fn change_of_unnamed_field(edit: &ObjectEdit) -> ValueChange {
+    if edit.filter.is_some() { ValueChange::Remove } else { ValueChange::Keep }
 }
 
 /// Whether the edit may remove this column of a row, in any envelope.
 pub(super) fn removes(edit: &ObjectEdit, column: &str) -> bool {
     let keeps_column = |filter: &FieldFilter| {
         filter.keep_fields.iter().any(|kept| kept == "data" || kept == "after")
-            || keeps(filter, column, b"null", &mut Scanner::default())
+            || filter_keeps(filter, column, b"null", &mut JsonScanner::default())
     };
-    let levels = || edit.nested.iter().map(|it| &it.edit).chain([edit]);
+    let levels = || edit.nested.iter().map(|nested| &nested.edit).chain([edit]);
     match edit.filter {
-        Some(_) => !levels().filter_map(|it| it.filter.as_ref()).any(keeps_column),
-        None => levels().any(|it| it.deleted.iter().any(|name| name == column)),
+        Some(_) => !levels().filter_map(|level| level.filter.as_ref()).any(keeps_column),
+        None => levels().any(|level| level.deleted.iter().any(|name| name == column)),
     }
 }
 
 /// Carries out the assignments in order, for the message with this id and origin time.
-fn assign(object: &mut Object<'_>, fields: &[Assignment], identity: (u128, u64)) {
+fn assign(object: &mut JsonObject<'_>, fields: &[Assignment], identity: (u128, u64)) {
+    let (id, origin_us) = identity;
     for Assignment { key, json_key, value, condition } in fields {
         let applies = match condition {
             FieldCondition::Always => true,
@@ -203,14 +210,15 @@ fn assign(object: &mut Object<'_>, fields: &[Assignment], identity: (u128, u64))
         if applies {
             object.set(key, json_key, |out| match value {
                 FieldValue::Static(json) => out.extend_from_slice(json.as_bytes()),
-                FieldValue::Computed(computed) => compute(out, *computed, key, identity),
+                FieldValue::Computed(computed) => compute(out, *computed, key, id, origin_us),
             });
         }
     }
 }
 
-/// Appends a computed value. It depends on the message alone, so a replay gets the same one.
-fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, (id, micros): (u128, u64)) {
+/// Appends a computed value, such as a UUID or a time. It depends only on the message, so a replay
+/// gets the same value.
+fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, id: u128, micros: u64) {
     let random = || {
         let seed = XxHash3_128::oneshot(key.as_bytes()) as u64;
         XxHash3_128::oneshot_with_seed(seed, &id.to_le_bytes())
@@ -219,7 +227,7 @@ fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, (id, micros): (u128
     let _ = match computed {
         Computed::DateTime => {
             let _ = write!(out, "\"{}", UnixMicros(micros));
-            // Iggy's connectors write the offset in place of the `Z`.
+            // Replace the final `Z` by `+00:00`, as Iggy's connectors write it.
             out.pop();
             write!(out, "+00:00\"")
         }
@@ -235,11 +243,11 @@ fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, (id, micros): (u128
     };
 }
 
-/// Whether the filter keeps the whole of this member.
-fn keeps(filter: &FieldFilter, name: &str, value: &[u8], scanner: &mut Scanner) -> bool {
+/// Whether the filter keeps this member of an object, with everything nested in it.
+fn filter_keeps(filter: &FieldFilter, name: &str, value: &[u8], scanner: &mut JsonScanner) -> bool {
     let matches = |pattern: &FieldPattern| {
         pattern.key.as_ref().is_none_or(|pattern| text_matches(pattern, name))
-            && pattern.value.as_ref().is_none_or(|it| value_matches(it, value, scanner))
+            && pattern.value.as_ref().is_none_or(|expected| value_matches(expected, value, scanner))
     };
     filter.keep_fields.iter().any(|kept| kept == name)
         || filter.patterns.iter().any(matches) != filter.is_inverted
@@ -255,15 +263,15 @@ fn text_matches(pattern: &TextPattern, text: &str) -> bool {
     }
 }
 
-fn value_matches(pattern: &ValuePattern, value: &[u8], scanner: &mut Scanner) -> bool {
-    // Of JSON's values only a number parses as a float.
+fn value_matches(pattern: &ValuePattern, value: &[u8], scanner: &mut JsonScanner) -> bool {
+    // Numbers are the only JSON values that parse as a float, so no test of the type is needed.
     let number = || str::from_utf8(value).ok()?.parse::<f64>().ok();
     match pattern {
         ValuePattern::Text(pattern) => {
             scanner.with_string(value, |text| text_matches(pattern, text)) == Some(true)
         }
         ValuePattern::Equals(expected) => {
-            // The test of the type avoids building a tree that cannot be equal.
+            // Compare the types first, to avoid parsing a large value that cannot be equal.
             let expected_type = match expected {
                 Value::Null => JsonType::Null,
                 Value::Bool(_) => JsonType::Boolean,

@@ -3,55 +3,55 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use super::scan::{Member, ScanError, Scanner};
+use super::scan::{JsonMember, JsonScanner, ScanError};
 
-/// The buffers of an [`Object`], kept between payloads.
+/// The buffers of an [`JsonObject`], kept between payloads.
 #[derive(Debug, Default)]
 pub(super) struct ObjectBuffers {
-    members: Vec<Member>,
+    members: Vec<JsonMember>,
     names: String,
-    /// New keys and values. Their positions continue those of the payload.
+    /// The bytes of new keys and values. Ranges address them as if they followed the payload.
     added: Vec<u8>,
 }
 
 impl ObjectBuffers {
-    /// The bytes that they take.
+    /// The bytes that the buffers occupy.
     pub fn capacity(&self) -> usize {
-        let members = self.members.capacity() * size_of::<Member>();
+        let members = self.members.capacity() * size_of::<JsonMember>();
         members + self.names.capacity() + self.added.capacity()
     }
 }
 
-/// What becomes of a value.
+/// What an edit does to a JSON value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ValueChange {
     Keep,
     Remove,
-    /// Its replacement has been appended to the output.
+    /// The value is replaced by the bytes that the edit has appended to its output.
     Replace,
 }
 
-/// A JSON object, and the edits so far.
-pub(super) struct Object<'a> {
+/// A parsed JSON object, together with the edits that were made to it.
+pub(super) struct JsonObject<'a> {
     json: &'a [u8],
     buffers: &'a mut ObjectBuffers,
-    /// The number of members in `json`.
+    /// The number of members that the object had before any edit.
     parsed: usize,
 }
 
-impl<'a> Object<'a> {
-    /// `None` if `json` is a value of another type.
+impl<'a> JsonObject<'a> {
+    /// Parses `json`. Returns `None` if it is well-formed but not an object.
     pub fn parse(
         json: &'a [u8],
-        scanner: &mut Scanner,
+        scanner: &mut JsonScanner,
         buffers: &'a mut ObjectBuffers,
-    ) -> Result<Option<Object<'a>>, ScanError> {
+    ) -> Result<Option<JsonObject<'a>>, ScanError> {
         let ObjectBuffers { members, names, added } = buffers;
         members.clear();
         names.clear();
         added.clear();
         let is_object = scanner.members(json, names, |member| members.push(member))?;
-        Ok(is_object.then_some(Object { json, parsed: members.len(), buffers }))
+        Ok(is_object.then_some(JsonObject { json, parsed: members.len(), buffers }))
     }
 
     pub fn contains(&self, name: &str) -> bool {
@@ -59,9 +59,10 @@ impl<'a> Object<'a> {
         members.iter().any(|member| names[member.name.clone()] == *name)
     }
 
-    /// Gives the member of this name the value that `write` appends, or adds one at the end.
-    /// `json_key` is the name as a JSON string with a colon. Later members of that name are
-    /// removed: with a copy of the value in each, a payload could outgrow any frame.
+    /// Sets the member `name` to the value that `write` appends, or adds the member at the end.
+    /// `json_key` is the name as a JSON string followed by a colon. Further members of that name
+    /// are removed, because a copy of the value in each could make the payload exceed the frame
+    /// limit.
     pub fn set(&mut self, name: &str, json_key: &str, write: impl FnOnce(&mut Vec<u8>)) {
         let value = self.append(write);
         let ObjectBuffers { members, names, .. } = self.buffers;
@@ -73,27 +74,28 @@ impl<'a> Object<'a> {
         if let Some(value) = unplaced {
             let key = self.append(|out| out.extend_from_slice(json_key.as_bytes()));
             let ObjectBuffers { members, names, .. } = self.buffers;
-            members.push(Member { name: names.len()..names.len() + name.len(), key, value });
+            members.push(JsonMember { name: names.len()..names.len() + name.len(), key, value });
             names.push_str(name);
         }
     }
 
-    /// Asks `change` about the name and the JSON value of each member. No value may have been set.
+    /// Calls `change` with the name and the JSON value of each member, and keeps, removes or
+    /// replaces the member as it says. It must be called before any [`JsonObject::set`].
     pub fn rewrite(
         &mut self,
-        mut change: impl FnMut(&str, &[u8], &mut Vec<u8>) -> Result<Change, ScanError>,
+        mut change: impl FnMut(&str, &[u8], &mut Vec<u8>) -> Result<ValueChange, ScanError>,
     ) -> Result<(), ScanError> {
-        let (json, mut result) = (self.json, Ok(Change::Keep));
+        let (json, mut result) = (self.json, Ok(ValueChange::Keep));
         let ObjectBuffers { members, names, added } = self.buffers;
         members.retain_mut(|member| {
             let start = json.len() + added.len();
             if result.is_ok() {
                 result = change(&names[member.name.clone()], &json[member.value.clone()], added);
             }
-            if result == Ok(Change::Replace) {
+            if result == Ok(ValueChange::Replace) {
                 member.value = start..json.len() + added.len();
             }
-            result != Ok(Change::Remove)
+            result != Ok(ValueChange::Remove)
         });
         result.map(drop)
     }
@@ -101,7 +103,7 @@ impl<'a> Object<'a> {
     /// Removes all but the last of the members that have the same name.
     pub fn remove_duplicates(&mut self) {
         let ObjectBuffers { members, names, .. } = self.buffers;
-        let name = |member: &Member| &names[member.name.clone()];
+        let name = |member: &JsonMember| &names[member.name.clone()];
         members.sort_unstable_by_key(|member| (name(member), Reverse(member.key.start)));
         members.dedup_by_key(|member| name(member));
         members.sort_unstable_by_key(|member| member.key.start);

@@ -5,84 +5,90 @@ use std::ops::Range;
 use twox_hash::XxHash3_128;
 
 use super::split::element_id;
-use super::{Decisions, Input, Outcome, Scratch, without};
+use super::{
+    TransformBuffers, TransformDecisions, TransformInput, TransformOutcome, without_members,
+};
 use crate::config::Transform;
 use crate::fanout::naming::{Named, Stripped, shortened};
 use crate::fanout::route::{BoundRoute, CHOSEN_KEY, Columns};
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::Message;
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::frame::MAX_REQUEST;
 
-/// A transformed payload of this size becomes its record's buffer instead of being copied to it. A
-/// larger one may be refused, and is then needed for the description.
-const MOVED: Range<usize> = (4 << 20)..MAX_REQUEST - HEADERS;
-/// Room for the user headers after such a payload.
-const HEADERS: usize = 128 << 10;
+/// A transformed payload with a size in this range becomes the buffer of its record, which avoids a
+/// copy. A larger one is copied, because it may be refused and is then needed to describe the
+/// message.
+const MOVED_PAYLOAD_SIZES: Range<usize> = (4 << 20)..MAX_REQUEST - HEADER_ROOM;
+/// The bytes reserved for the user headers behind a payload that becomes its record's buffer.
+const HEADER_ROOM: usize = 128 << 10;
 
 /// A message with the route and the payload that the transforms gave it.
-pub(crate) struct Prepared<'r, M> {
-    /// It has no transforms.
+pub(crate) struct TransformedMessage<'r, M> {
+    /// The route that applies after the transforms. It has no transforms of its own.
     pub route: &'r BoundRoute,
-    /// The least size of a payload that was too large to render, and so was not transformed.
+    /// Set if the payload was too large to render, and so was not transformed: a lower bound on its
+    /// size.
     pub too_large: Option<usize>,
-    /// If an edit refuses the message, its payload is only its [`Message::key`].
-    pub decisions: Decisions<'r>,
-    /// The route that the source gave.
-    bound: &'r BoundRoute,
+    /// What the transforms decided. If one that edits fields refused the message, the payload is
+    /// replaced by the [`SourceMessage::key`].
+    pub decisions: TransformDecisions<'r>,
+    /// The route that the source passed in, which includes the transforms.
+    source_route: &'r BoundRoute,
     message: Named<M>,
     stripped: Stripped,
-    /// `None`: the message writes its own payload.
+    /// The rendered or transformed payload, or `None` if the source's message writes its own.
     payload: Option<Vec<u8>>,
     /// The encoded headers, if the transforms may read them.
     headers: Vec<u8>,
-    split: Option<Box<Split<'r>>>,
+    split: Option<Box<SplitProgress<'r>>>,
 }
 
-/// The progress through the elements of an array.
-struct Split<'r> {
-    /// The payload with the array. `None`: that of the source's message.
-    whole: Option<Vec<u8>>,
+/// The state of a message that `split` turns into one message for each element of an array.
+struct SplitProgress<'r> {
+    /// The payload that contains the array, or `None` if that is the source's own payload.
+    array_payload: Option<Vec<u8>>,
     elements: Vec<Range<usize>>,
-    /// The number of elements so far, including the present one.
-    taken: usize,
+    /// The number of elements taken so far, including the current one.
+    elements_taken: usize,
     /// The id and origin time of the present element.
     identity: (u128, u64),
     /// The id and origin time of the message that was split.
-    parent: (u128, u64),
+    parent_identity: (u128, u64),
     /// What the transforms before the split have decided.
-    decisions: Decisions<'r>,
+    decisions: TransformDecisions<'r>,
     /// The index of the transform after the split.
     next_transform: usize,
 }
 
-impl<'r, M: Message> Prepared<'r, M> {
+impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// Applies the transforms of `route`, if it has any, and tells `observe` what each one did.
     #[inline]
     pub fn new(
         route: &'r BoundRoute,
         message: M,
-        scratch: &mut Scratch,
-        observe: impl FnMut(&Transform, Outcome<'_>),
-    ) -> Result<Prepared<'r, M>, M::Error> {
-        let mut it = Prepared::unread(route, message);
-        it.prepare(scratch, observe)?;
-        Ok(it)
+        scratch: &mut TransformBuffers,
+        observe: impl FnMut(&Transform, TransformOutcome<'_>),
+    ) -> Result<TransformedMessage<'r, M>, M::Error> {
+        let mut prepared = TransformedMessage::untransformed(route, message);
+        prepared.prepare(scratch, observe)?;
+        Ok(prepared)
     }
 
-    /// Applies the transforms in place, to a message from [`Prepared::unread`].
+    /// Applies the transforms in place, to a message from [`TransformedMessage::untransformed`].
     #[inline]
     pub fn prepare(
         &mut self,
-        scratch: &mut Scratch,
-        observe: impl FnMut(&Transform, Outcome<'_>),
+        scratch: &mut TransformBuffers,
+        observe: impl FnMut(&Transform, TransformOutcome<'_>),
     ) -> Result<(), M::Error> {
-        self.stripped = self.bound.stripped_of(&self.message);
+        self.stripped = self.source_route.stripped_of(&self.message);
         self.transform(scratch, observe)
     }
 
-    /// Puts the stripped columns back, for a message that does not reach the name that has them.
-    pub fn keep_all_columns(&mut self, scratch: &mut Scratch) -> Result<(), M::Error> {
+    /// Restores the routing columns that `strip` removed. A dead letter needs them, because its
+    /// topic's name does not carry their values.
+    pub fn keep_all_columns(&mut self, scratch: &mut TransformBuffers) -> Result<(), M::Error> {
         if self.split.is_some() || std::mem::take(&mut self.stripped).as_slice().is_empty() {
             return Ok(());
         }
@@ -93,10 +99,12 @@ impl<'r, M: Message> Prepared<'r, M> {
     #[inline]
     fn transform(
         &mut self,
-        scratch: &mut Scratch,
-        mut observe: impl FnMut(&Transform, Outcome<'_>),
+        scratch: &mut TransformBuffers,
+        mut observe: impl FnMut(&Transform, TransformOutcome<'_>),
     ) -> Result<(), M::Error> {
-        let Some((untransformed, transforms)) = self.bound.transforms() else { return Ok(()) };
+        let Some((untransformed, transforms)) = self.source_route.transforms() else {
+            return Ok(());
+        };
         self.route = untransformed;
         let message = &mut self.message.row;
         if message.payload().is_none() {
@@ -114,25 +122,27 @@ impl<'r, M: Message> Prepared<'r, M> {
             }
         }
         let identity = message.identity();
-        // A payload that is no object may be a form, which its content type tells.
-        let first = self.payload.as_deref().or(message.payload()).and_then(|it| it.first());
+        // A payload that is not a JSON object may be a web form. Only the content type can tell, so
+        // the headers are needed.
+        let first =
+            self.payload.as_deref().or(message.payload()).and_then(|payload| payload.first());
         if (transforms.reads_headers || first != Some(&b'{')) && self.headers.is_empty() {
             self.headers = std::mem::take(&mut scratch.headers);
             self.headers.extend_from_slice(message.request_headers());
             message.write_headers(&mut self.headers);
         }
         let original = message.payload().unwrap_or_default();
-        let input = Input { original, headers: &self.headers, identity, first: 0 };
-        let results = (&mut self.payload, &mut self.decisions);
-        match transforms.apply(input, results, scratch, &mut observe) {
+        let input = TransformInput { original, headers: &self.headers, identity, first: 0 };
+        match transforms.apply(input, &mut self.payload, &mut self.decisions, scratch, &mut observe)
+        {
             None => self.finish(untransformed, scratch),
             Some((elements, next_transform)) => {
-                self.split = Some(Box::new(Split {
-                    whole: self.payload.take(),
+                self.split = Some(Box::new(SplitProgress {
+                    array_payload: self.payload.take(),
                     elements,
-                    taken: 0,
+                    elements_taken: 0,
                     identity,
-                    parent: identity,
+                    parent_identity: identity,
                     decisions: std::mem::take(&mut self.decisions),
                     next_transform,
                 }));
@@ -142,33 +152,42 @@ impl<'r, M: Message> Prepared<'r, M> {
         Ok(())
     }
 
-    /// Whether the source's message had an empty array, so that nothing is left of it.
+    /// Whether `split` found an empty array, so that the source's message yields no message at all.
     #[inline]
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty_split(&self) -> bool {
         self.split.as_ref().is_some_and(|split| split.elements.is_empty())
     }
 
-    /// Becomes the next element of a split, if there is one.
+    /// Moves on to the next element of a split, and applies the remaining transforms to it. Returns
+    /// false if there is none.
     #[inline]
     pub fn next_element(
         &mut self,
-        scratch: &mut Scratch,
-        observe: impl FnMut(&Transform, Outcome<'_>),
+        scratch: &mut TransformBuffers,
+        observe: impl FnMut(&Transform, TransformOutcome<'_>),
     ) -> bool {
         let Some(split) = self.split.as_deref_mut() else { return false };
-        let Some(range) = split.elements.get(split.taken).cloned() else { return false };
-        let Some((untransformed, transforms)) = self.bound.transforms() else { return false };
-        let whole = split.whole.as_deref().or(self.message.row.payload()).unwrap_or_default();
-        let original = &whole[range];
-        split.identity.0 = element_id(split.parent, split.taken, original);
-        split.taken += 1;
+        let Some(range) = split.elements.get(split.elements_taken).cloned() else { return false };
+        let Some((untransformed, transforms)) = self.source_route.transforms() else {
+            return false;
+        };
+        let array_payload =
+            split.array_payload.as_deref().or(self.message.row.payload()).unwrap_or_default();
+        let original = &array_payload[range];
+        split.identity.0 = element_id(
+            split.parent_identity.0,
+            split.parent_identity.1,
+            split.elements_taken,
+            original,
+        );
+        split.elements_taken += 1;
         self.decisions = split.decisions;
-        // The source's message counts once.
+        // A failure before the split is counted for the first element only.
         split.decisions.passed = None;
         scratch.recycle(self.payload.take().unwrap_or_default());
         let (identity, first) = (split.identity, split.next_transform);
-        let input = Input { original, headers: &self.headers, identity, first };
-        transforms.apply(input, (&mut self.payload, &mut self.decisions), scratch, observe);
+        let input = TransformInput { original, headers: &self.headers, identity, first };
+        transforms.apply(input, &mut self.payload, &mut self.decisions, scratch, observe);
         if self.payload.is_none() {
             self.payload.insert(scratch.take_buffer()).extend_from_slice(original);
         }
@@ -176,48 +195,55 @@ impl<'r, M: Message> Prepared<'r, M> {
         true
     }
 
-    /// Acts on the decisions of the transforms.
+    /// Takes the route that the transforms chose, and hides the payload of a refused message.
     #[inline]
-    fn finish(&mut self, untransformed: &'r BoundRoute, scratch: &mut Scratch) {
+    fn finish(&mut self, untransformed: &'r BoundRoute, scratch: &mut TransformBuffers) {
         self.route = self.decisions.route.unwrap_or(untransformed);
-        // Every edit precedes an encoding.
-        if self.decisions.refused.is_some_and(|it| it.transform != "encode") {
-            // No topic may get a field that was to be removed, not even that of the dead letters.
-            let key = self.shown_key();
+        // `encode` runs after all field edits, so a payload that it refuses has nothing left to
+        // hide.
+        if self.decisions.refused.is_some_and(|refusal| !refusal.is_encoding) {
+            // Keep only the key. A field that was to be removed must not reach any topic, not even
+            // the dead-letter topic.
+            let key = self.redacted_key();
             scratch.recycle(self.payload.replace(key).unwrap_or_default());
         }
         scratch.trim();
     }
 
-    /// What is left of a row's key, if the transforms remove a column of it. With `REPLICA IDENTITY
-    /// FULL`, every column is in the key.
-    fn reduced_key(&self) -> Option<String> {
-        let (_, transforms) = self.bound.transforms().filter(|it| it.1.plan.has_tables)?;
+    /// The row's key without the columns that the transforms remove, or `None` if they remove none.
+    /// This matters with `REPLICA IDENTITY FULL`, where every column is in the key.
+    fn key_without_removed_columns(&self) -> Option<String> {
+        let (_, transforms) =
+            self.source_route.transforms().filter(|(_, transforms)| transforms.plan.has_tables)?;
         let key = String::from_utf8_lossy(&self.message.row.key()).into_owned();
-        let rest = without(&key, |name| transforms.removes(name));
+        let rest = without_members(&key, |name| transforms.removes(name));
         (rest != key).then_some(rest)
     }
 
-    fn shown_key(&self) -> Vec<u8> {
-        self.reduced_key().map_or_else(|| self.message.row.key(), String::into_bytes)
+    fn redacted_key(&self) -> Vec<u8> {
+        self.key_without_removed_columns()
+            .map_or_else(|| self.message.row.key(), String::into_bytes)
     }
 
-    /// Stands for the values that routed a row, if the transforms remove one of them.
-    fn removed_value(&self) -> Option<String> {
-        let (_, transforms) = self.bound.transforms()?;
-        let (_, name) = self.bound.columns_read().find(|it| transforms.removes(it.1))?;
+    /// The text to show in place of a row's routing values, if the transforms remove one of those
+    /// columns.
+    fn redacted_routing_value(&self) -> Option<String> {
+        let (_, transforms) = self.source_route.transforms()?;
+        let (_, name) =
+            self.source_route.columns_read().find(|(_, name)| transforms.removes(name))?;
         Some(format!("a value of {name} that a transform removes"))
     }
 
-    /// The message without its transforms.
+    /// Wraps a message without applying the transforms. [`TransformedMessage::prepare`] applies
+    /// them.
     #[inline]
-    pub fn unread(route: &'r BoundRoute, message: M) -> Prepared<'r, M> {
+    pub fn untransformed(route: &'r BoundRoute, message: M) -> TransformedMessage<'r, M> {
         let (message, stripped) = (Named::new(route, message), Stripped::default());
-        Prepared {
+        TransformedMessage {
             route,
             too_large: None,
-            decisions: Decisions::default(),
-            bound: route,
+            decisions: TransformDecisions::default(),
+            source_route: route,
             message,
             stripped,
             payload: None,
@@ -226,9 +252,9 @@ impl<'r, M: Message> Prepared<'r, M> {
         }
     }
 
-    /// Returns the buffers for the next message.
+    /// Returns the message's buffers to `scratch`, for the next message.
     #[inline]
-    pub fn recycle(mut self, scratch: &mut Scratch) {
+    pub fn recycle(mut self, scratch: &mut TransformBuffers) {
         if let Some(buffer) = self.payload {
             scratch.recycle(buffer);
         }
@@ -239,7 +265,7 @@ impl<'r, M: Message> Prepared<'r, M> {
     }
 }
 
-impl<M: Message> Columns for &mut Prepared<'_, M> {
+impl<M: SourceMessage> Columns for &mut TransformedMessage<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         match index {
             CHOSEN_KEY => self.decisions.key.as_ref().map(|hash| &hash[..]),
@@ -248,7 +274,7 @@ impl<M: Message> Columns for &mut Prepared<'_, M> {
     }
 }
 
-impl<M: Message> Message for &mut Prepared<'_, M> {
+impl<M: SourceMessage> SourceMessage for &mut TransformedMessage<'_, M> {
     type Error = M::Error;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -258,13 +284,18 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         }
     }
 
-    /// An element's position covers its bytes, because a replay may split another array.
-    fn position(&mut self) -> Position {
+    /// An element's position includes a hash of its bytes, because a replay of the same source
+    /// position may yield a different array.
+    fn position(&mut self) -> MessagePosition {
         let position = self.message.row.position();
         let Some(split) = self.split.as_deref() else { return position };
-        let whole = split.whole.as_deref().or(self.message.row.payload()).unwrap_or_default();
-        let range = split.elements[..split.taken].last().cloned().unwrap_or_default();
-        position.mixed(XxHash3_128::oneshot_with_seed(split.taken as u64, &whole[range]))
+        let array_payload =
+            split.array_payload.as_deref().or(self.message.row.payload()).unwrap_or_default();
+        let range = split.elements[..split.elements_taken].last().cloned().unwrap_or_default();
+        position.mixed(XxHash3_128::oneshot_with_seed(
+            split.elements_taken as u64,
+            &array_payload[range],
+        ))
     }
 
     fn has_opaque_headers(&self) -> bool {
@@ -279,7 +310,7 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         let Some(payload) = &self.payload else {
             return self.message.row.write_payload(out, self.stripped.as_slice());
         };
-        if MOVED.contains(&payload.len()) {
+        if MOVED_PAYLOAD_SIZES.contains(&payload.len()) {
             append_in_place(out, self.payload.take().unwrap_or_default());
         } else {
             out.extend_from_slice(payload);
@@ -296,12 +327,13 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
     }
 
     fn key(&self) -> Vec<u8> {
-        self.shown_key()
+        self.redacted_key()
     }
 
     fn describe(&self) -> String {
-        let element = self.split.as_ref().map(|split| format!("element {} of ", split.taken));
-        let row = match self.reduced_key() {
+        let element =
+            self.split.as_ref().map(|split| format!("element {} of ", split.elements_taken));
+        let row = match self.key_without_removed_columns() {
             Some(key) => self.message.row.describe_with_key(&shortened(key.as_bytes())),
             None => self.message.row.describe(),
         };
@@ -312,10 +344,11 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
         match self.decisions.refused {
             Some(why) => Some(format!("a payload that {} refuses: {}", why.transform, why.cause)),
             None => {
-                let (_, transforms) = self.bound.transforms()?;
-                let field =
-                    self.payload().and_then(|it| transforms.describe_field(it, &self.headers));
-                field.or_else(|| self.removed_value())
+                let (_, transforms) = self.source_route.transforms()?;
+                let field = self
+                    .payload()
+                    .and_then(|payload| transforms.describe_field(payload, &self.headers));
+                field.or_else(|| self.redacted_routing_value())
             }
         }
     }
@@ -325,15 +358,16 @@ impl<M: Message> Message for &mut Prepared<'_, M> {
     }
 }
 
-/// Appends `payload` to `out` in the payload's own buffer.
+/// Appends `payload` to `out` by moving the short `out` into the payload's buffer, so that no
+/// second large buffer is needed.
 #[cold]
 fn append_in_place(out: &mut Vec<u8>, mut payload: Vec<u8>) {
     let len = payload.len();
-    payload.reserve_exact(out.len() + HEADERS);
+    payload.reserve_exact(out.len() + HEADER_ROOM);
     payload.extend_from_slice(out);
     payload.copy_within(..len, out.len());
     payload[..out.len()].copy_from_slice(out);
-    payload.shrink_to(payload.len() + HEADERS);
+    payload.shrink_to(payload.len() + HEADER_ROOM);
     *out = payload;
 }
 

@@ -10,14 +10,16 @@ use std::ops::Range;
 use jiter::{Jiter, JiterError, JiterErrorType, JsonErrorType, Peek};
 use serde::de::IgnoredAny;
 
-use super::encode::Misfit;
+use super::encode::AvroMismatch;
 use crate::config::JsonType;
 
 /// The deepest nesting of a field's value under [`Nesting::Limited`]. The limit is jiter's.
 pub(super) const MAX_DEPTH: usize = 200;
-/// The most arrays along one path of an edit, which recurses and scans again for each.
+/// The most nested arrays that the path of an edit may pass through. Each costs a level of
+/// recursion and another scan.
 pub(super) const MAX_ARRAYS: usize = 32;
-/// The most bytes that nested edits add. A value is set once in each element of an array.
+/// The most bytes that nested edits may add to a payload. An edit sets its value in every element
+/// of an array, so the growth has no other bound.
 pub(super) const MAX_GROWTH: usize = 16 << 20;
 
 /// Why a transform cannot read a payload.
@@ -30,7 +32,7 @@ pub(crate) enum ScanError {
     #[error("the payload has text that is not Unicode")]
     NotText,
     #[error("{0} does not fit the Avro schema")]
-    Misfit(Misfit),
+    Misfit(AvroMismatch),
     #[error("its Avro datum is too large to send")]
     TooLong,
     #[error("the payload is {0}, not a JSON object")]
@@ -53,27 +55,28 @@ pub(crate) enum ScanError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Nesting {
     Limited,
-    /// For edits, so that a deep value in one field cannot prevent the removal of another.
+    /// Any depth is accepted. Edits use this, so that a deep value in one field cannot prevent the
+    /// removal of another field.
     Unlimited,
 }
 
-/// Where the parts of an object's member are.
+/// The byte ranges of one member of a JSON object.
 #[derive(Debug)]
-pub(super) struct Member {
-    /// In the buffer of names.
+pub(super) struct JsonMember {
+    /// The range of the unescaped name in the caller's buffer of names.
     pub name: Range<usize>,
-    /// The key as written, with its colon.
+    /// The range of the key as it is written in the JSON text, including its colon.
     pub key: Range<usize>,
     pub value: Range<usize>,
 }
 
 /// A JSON scanner that keeps its buffer for unescaped strings between payloads.
 #[derive(Debug, Default)]
-pub(super) struct Scanner {
+pub(super) struct JsonScanner {
     tape: Vec<u8>,
 }
 
-impl Scanner {
+impl JsonScanner {
     /// The JSON text of the value at `path`, which leads through objects only. The whole of `json`
     /// must be well-formed.
     pub fn find<'j>(
@@ -85,7 +88,7 @@ impl Scanner {
         Ok(self.locate(json, path, nesting)?.map(|value| &json[value]))
     }
 
-    /// The position of what [`Scanner::find`] finds.
+    /// Like [`JsonScanner::find`], but returns the value's byte range in `json`.
     pub fn locate(
         &mut self,
         json: &[u8],
@@ -95,7 +98,7 @@ impl Scanner {
         self.scan(json, nesting, |cursor| cursor.find(path))
     }
 
-    /// Passes the position of each element of the array `json` to `found`.
+    /// Calls `found` with the byte range of each element of the array `json`.
     pub fn elements(
         &mut self,
         json: &[u8],
@@ -117,7 +120,7 @@ impl Scanner {
         &mut self,
         json: &[u8],
         names: &mut String,
-        mut found: impl FnMut(Member),
+        mut found: impl FnMut(JsonMember),
     ) -> Result<bool, ScanError> {
         self.scan(json, Nesting::Unlimited, |cursor| {
             if cursor.jiter.peek()? != Peek::Object {
@@ -132,7 +135,7 @@ impl Scanner {
                 let separator = json[end..].iter().take_while(|byte| **byte != b'"').count();
                 let key = end + separator..value.start;
                 end = value.end;
-                found(Member { name, key, value });
+                found(JsonMember { name, key, value });
                 next = cursor.jiter.next_key()?;
             }
             Ok(true)
@@ -144,7 +147,7 @@ impl Scanner {
         self.scan(value, Nesting::Limited, |cursor| cursor.jiter.next_str().map(read)).ok()
     }
 
-    /// The capacity of the buffer.
+    /// The capacity of the buffer for unescaped strings, in bytes.
     pub fn capacity(&self) -> usize {
         self.tape.capacity()
     }
@@ -153,11 +156,11 @@ impl Scanner {
         &mut self,
         json: &'j [u8],
         nesting: Nesting,
-        read: impl FnOnce(&mut Cursor<'j>) -> Result<T, JiterError>,
+        read: impl FnOnce(&mut JsonCursor<'j>) -> Result<T, JiterError>,
     ) -> Result<T, ScanError> {
-        let text = without_mark(json);
+        let text = without_byte_order_mark(json);
         let jiter = Jiter::with_tape(text, take(&mut self.tape));
-        let mut cursor = Cursor { json, offset: json.len() - text.len(), jiter, nesting };
+        let mut cursor = JsonCursor { json, offset: json.len() - text.len(), jiter, nesting };
         let result = read(&mut cursor).and_then(|found| cursor.jiter.finish().map(|()| found));
         self.tape = cursor.jiter.into_tape();
         result.map_err(|error| match is_too_deep(&error) && nesting == Nesting::Limited {
@@ -167,8 +170,8 @@ impl Scanner {
     }
 }
 
-/// A position in JSON text.
-struct Cursor<'j> {
+/// A parser's current position in JSON text.
+struct JsonCursor<'j> {
     json: &'j [u8],
     /// Where the input of `jiter` begins in `json`.
     offset: usize,
@@ -176,12 +179,13 @@ struct Cursor<'j> {
     nesting: Nesting,
 }
 
-impl Cursor<'_> {
+impl JsonCursor<'_> {
     fn position(&self) -> usize {
         self.offset + self.jiter.current_index()
     }
 
-    /// Consumes one value. It recurses along `path` only, never along the payload.
+    /// Consumes one value, and returns the range of what it has at `path`. The recursion is bounded
+    /// by the length of `path`, however deep the payload is.
     fn find(&mut self, path: &[String]) -> Result<Option<Range<usize>>, JiterError> {
         let Some((name, rest)) = path.split_first() else { return self.skip().map(Some) };
         if self.jiter.peek()? != Peek::Object {
@@ -200,7 +204,7 @@ impl Cursor<'_> {
         Ok(found)
     }
 
-    /// Consumes one value and returns its position.
+    /// Consumes one value and returns its byte range.
     #[inline]
     fn skip(&mut self) -> Result<Range<usize>, JiterError> {
         let peek = self.jiter.peek()?;
@@ -209,8 +213,9 @@ impl Cursor<'_> {
         Ok(start..self.position())
     }
 
-    /// jiter refuses some well-formed values, all of which a Postgres row can contain: deep ones,
-    /// numbers of thousands of digits, and lone surrogates. serde_json skips them, also in a loop.
+    /// Skips a value that jiter has refused, using serde_json, which does not recurse either. jiter
+    /// refuses some well-formed values that a Postgres row can contain: deep ones, numbers of
+    /// thousands of digits, and lone surrogates.
     #[cold]
     fn skip_refused(&mut self, start: usize, error: JiterError) -> Result<(), JiterError> {
         if is_too_deep(&error) && self.nesting == Nesting::Limited {
@@ -228,20 +233,20 @@ fn is_too_deep(error: &JiterError) -> bool {
     error.error_type == JiterErrorType::JsonError(JsonErrorType::RecursionLimitExceeded)
 }
 
-fn without_mark(json: &[u8]) -> &[u8] {
+fn without_byte_order_mark(json: &[u8]) -> &[u8] {
     json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json)
 }
 
 /// The type of a whole payload, if it is well-formed.
 pub(super) fn type_of_payload(json: &[u8]) -> JsonType {
-    type_of(without_mark(json).trim_ascii_start())
+    type_of(without_byte_order_mark(json).trim_ascii_start())
 }
 
 /// Whether a value is a string that begins like a JSON object, or like an array of objects.
-pub(super) fn is_encoded(value: &[u8]) -> bool {
+pub(super) fn is_json_in_string(value: &[u8]) -> bool {
     let Some(text) = value.strip_prefix(b"\"") else { return false };
     let inner = text.strip_prefix(b"[").unwrap_or(text).trim_ascii_start().strip_prefix(b"{");
-    inner.is_some_and(|it| it.trim_ascii_start().starts_with(b"\\"))
+    inner.is_some_and(|members| members.trim_ascii_start().starts_with(b"\\"))
 }
 
 /// The type of a well-formed value.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use super::scan::{Nesting, ScanError, Scanner, type_of};
+use super::scan::{JsonScanner, Nesting, ScanError, type_of};
 use crate::config::{JsonType, Selector};
 use crate::fanout::naming::shortened;
 
@@ -11,10 +11,10 @@ const FORM: &[u8] = b"application/x-www-form-urlencoded";
 /// The field of a form in which GitHub and Slack send their JSON.
 const FORM_JSON: &str = "payload";
 
-/// A string, a number or a boolean.
+/// A JSON string, number or boolean, or a header's value, that selects a route or a partition.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Scalar<'a> {
-    /// A string without its quotes and escapes, and anything else as it is written.
+    /// The value as text. A string is unescaped and has no quotes; other values are as written.
     pub text: Cow<'a, [u8]>,
     is_string: bool,
 }
@@ -34,21 +34,22 @@ impl fmt::Display for Scalar<'_> {
 
 /// The parts of a message that a [`Selector`] can name.
 #[derive(Clone, Copy)]
-pub(crate) struct Parts<'a> {
+pub(crate) struct MessageParts<'a> {
     pub payload: &'a [u8],
-    /// Encoded as user headers.
+    /// The message's headers, in the encoding of Iggy's user headers.
     pub headers: &'a [u8],
-    /// Without a content type, the payload may be a form.
+    /// Whether a payload without a content type may be a web form.
     pub has_forms: bool,
 }
 
-impl<'a> Parts<'a> {
-    /// `None` if the value is absent, null, an array or an object.
+impl<'a> MessageParts<'a> {
+    /// Reads the field or header that `selector` names. Returns `None` if the value is absent,
+    /// null, an array or an object.
     #[inline(always)]
     pub(super) fn select(
         self,
         selector: &Selector,
-        scanner: &mut Scanner,
+        scanner: &mut JsonScanner,
     ) -> Result<Option<Scalar<'a>>, ScanError> {
         match selector {
             Selector::Header(name) => Ok(header(self.headers, name)),
@@ -57,10 +58,11 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// The path begins at a field of the form, or else within the JSON of [`FORM_JSON`]. `None` if
-    /// the payload is no form that has one of the two.
+    /// Reads `path` from a web form. The path starts at a field of the form, or else inside the
+    /// JSON in the field [`FORM_JSON`]. The outer `None` means that the payload is not a form with
+    /// either field.
     #[cold]
-    fn form_field(self, path: &[String], scanner: &mut Scanner) -> Option<Option<Scalar<'a>>> {
+    fn form_field(self, path: &[String], scanner: &mut JsonScanner) -> Option<Option<Scalar<'a>>> {
         let is_form = header(self.headers, "content-type").map_or(self.has_forms, |value| {
             let media_type = value.text.split(|byte| *byte == b';').next().unwrap_or_default();
             media_type.trim_ascii().eq_ignore_ascii_case(FORM)
@@ -85,7 +87,7 @@ impl<'a> Parts<'a> {
 fn json_field<'j>(
     json: &'j [u8],
     path: &[String],
-    scanner: &mut Scanner,
+    scanner: &mut JsonScanner,
 ) -> Result<Option<Scalar<'j>>, ScanError> {
     let value = scanner.find(json, path, Nesting::Limited)?.unwrap_or_default();
     Ok(match type_of(value) {
@@ -102,28 +104,30 @@ fn json_field<'j>(
     })
 }
 
-/// The first header with exactly this name, or else the first with this name in another case. The
-/// search ends at a header that is cut short.
+/// Finds a header by name, preferring an exact match to one that differs in case. The search ends
+/// at a truncated header.
 fn header<'h>(mut encoded: &'h [u8], name: &str) -> Option<Scalar<'h>> {
     let mut next = || {
         let (kind, rest) = encoded.split_first()?;
         let (length, rest) = rest.split_first_chunk()?;
-        let bytes;
-        (bytes, encoded) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        encoded = rest;
         Some((*kind, bytes))
     };
     let mut similar = None;
-    while let Some(((_, key), value)) = next().and_then(|key| Some((key, next()?))) {
+    while let Some(((_, key), (kind, value))) = next().and_then(|key| Some((key, next()?))) {
         if key == name.as_bytes() {
-            return header_value(value);
+            return header_value(kind, value);
         }
-        similar = similar.or(key.eq_ignore_ascii_case(name.as_bytes()).then_some(value));
+        similar = similar.or(key.eq_ignore_ascii_case(name.as_bytes()).then_some((kind, value)));
     }
-    header_value(similar?)
+    let (kind, value) = similar?;
+    header_value(kind, value)
 }
 
-/// The text of a value of one of Iggy's kinds, whose numbers are little-endian.
-fn header_value((kind, bytes): (u8, &[u8])) -> Option<Scalar<'_>> {
+/// Converts an Iggy header value of the given `kind` to text. Numbers are stored in little-endian
+/// order.
+fn header_value(kind: u8, bytes: &[u8]) -> Option<Scalar<'_>> {
     let widened = |fill: u8| {
         let mut all = [fill; 16];
         all.get_mut(..bytes.len())?.copy_from_slice(bytes);

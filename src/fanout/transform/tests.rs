@@ -14,7 +14,7 @@ use crate::config::{Config, SystemSecrets};
 use crate::fanout::admission::Reason;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{Columns, Routed};
-use crate::fanout::writer::{BatchWriter, Message};
+use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 
 /// 2026-01-02T03:04:05.678901Z.
@@ -34,7 +34,7 @@ impl Columns for Bytes<'_> {
     }
 }
 
-impl Message for Bytes<'_> {
+impl SourceMessage for Bytes<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -82,7 +82,8 @@ impl Rig {
     /// The topic, or else what became of the message, and the payload.
     fn send(&mut self, message: Bytes<'_>) -> (String, Vec<u8>) {
         let Rig { producer, route } = self;
-        let Ok(mut prepared) = Prepared::new(route, message, &mut producer.scratch, |_, _| {});
+        let Ok(mut prepared) =
+            TransformedMessage::new(route, message, &mut producer.scratch, |_, _| {});
         let (route, mut payload) = (prepared.route, Vec::new());
         (&mut prepared).write_payload(&mut payload, &[]).unwrap();
         prepared.recycle(&mut producer.scratch);
@@ -452,10 +453,15 @@ fn a_byte_order_mark_hides_no_field_and_stays_in_an_unedited_payload() {
         ("\u{feff} {\"e\": {\"type\":7}}", "\u{feff} {\"e\": {\"type\":7}}"),
     ] {
         let (message, mut is_mapped) = (Bytes(0, payload.as_bytes()), false);
-        let observe =
-            |_: &Transform, it: Outcome<'_>| is_mapped |= matches!(it, Outcome::Mapped(_));
-        let Ok(mut it) = Prepared::new(&rig.route, message, &mut Scratch::default(), observe);
-        assert_eq!((Message::payload(&&mut it), is_mapped), (Some(expected.as_bytes()), true));
+        let observe = |_: &Transform, it: TransformOutcome<'_>| {
+            is_mapped |= matches!(it, TransformOutcome::Mapped(_))
+        };
+        let Ok(mut it) =
+            TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), observe);
+        assert_eq!(
+            (SourceMessage::payload(&&mut it), is_mapped),
+            (Some(expected.as_bytes()), true)
+        );
     }
 }
 
@@ -473,12 +479,13 @@ fn unparsed_payloads_are_logged_ever_more_rarely() {
 #[test]
 fn the_elements_of_another_array_have_other_positions() {
     let positions = |path: &str| {
-        let (rig, mut scratch) = (Rig::new(&format!("split.path = {path:?}")), Scratch::default());
+        let (rig, mut scratch) =
+            (Rig::new(&format!("split.path = {path:?}")), TransformBuffers::default());
         let message = Bytes(2, br#"{"x":[1,1],"y":[2,1]}"#);
-        let Ok(mut it) = Prepared::new(&rig.route, message, &mut scratch, |_, _| {});
-        let first = Message::position(&mut &mut it);
+        let Ok(mut it) = TransformedMessage::new(&rig.route, message, &mut scratch, |_, _| {});
+        let first = SourceMessage::position(&mut &mut it);
         assert!(it.next_element(&mut scratch, |_, _| {}));
-        (first, Message::position(&mut &mut it))
+        (first, SourceMessage::position(&mut &mut it))
     };
     let (x, y) = (positions("x"), positions("y"));
     assert!(x.0 != x.1 && x.0 != y.0 && x.1 == y.1);

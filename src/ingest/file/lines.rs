@@ -15,7 +15,7 @@ use super::io::{Position, shown};
 use crate::config::{FileFormat, FilePlan};
 use crate::fanout::admission::Disposition;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::{BatchWriter, Message};
+use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
@@ -293,7 +293,7 @@ impl Columns for Line<'_> {
     }
 }
 
-impl Message for Line<'_> {
+impl SourceMessage for Line<'_> {
     type Error = Infallible;
 
     #[inline]

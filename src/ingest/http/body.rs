@@ -8,7 +8,7 @@ use twox_hash::XxHash3_128;
 use super::{HttpReply, Submission};
 use crate::fanout::route::Columns;
 use crate::fanout::transform::max_messages;
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
 
@@ -85,7 +85,7 @@ impl Columns for Webhook<'_> {
     }
 }
 
-impl Message for Webhook<'_> {
+impl SourceMessage for Webhook<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {

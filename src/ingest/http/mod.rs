@@ -37,7 +37,7 @@ use crate::config::http::endpoints::EndpointPlan;
 use crate::fanout::admission::Reason;
 use crate::fanout::route::BoundRoute;
 use crate::fanout::transform::{ScanError, Unreadable, max_messages};
-use crate::fanout::writer::Refusal;
+use crate::fanout::writer::ListRefusal;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
@@ -383,7 +383,7 @@ fn too_many(max: usize) -> HttpReply {
 }
 
 /// A full table of destinations and an open circuit are the operator's problem, not the sender's.
-fn refused(refusal: &Refusal, is_lines: bool) -> HttpReply {
+fn refused(refusal: &ListRefusal, is_lines: bool) -> HttpReply {
     let subject = match is_lines || refusal.index > 0 {
         true => format!("message {} of the body", refusal.index + 1),
         false => "the message".to_owned(),

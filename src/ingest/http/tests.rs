@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::fanout::destinations::DestId;
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::time::UnixMicros;
 
 fn submission(body: &[u8], is_lines: bool, delivery_id: Option<&str>) -> Submission {

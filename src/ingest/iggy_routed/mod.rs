@@ -40,7 +40,7 @@ use crate::batch::TopicName;
 use crate::config::{RoutedMirrorPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp;
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::statefile::routed::Checkpoint;
@@ -362,7 +362,7 @@ impl Columns for UpstreamMessage<'_> {
     }
 }
 
-impl Message for UpstreamMessage<'_> {
+impl SourceMessage for UpstreamMessage<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -370,14 +370,14 @@ impl Message for UpstreamMessage<'_> {
     }
 
     /// Upstream ids may be 0 or repeat, and a purge or a crash gives offsets out again.
-    fn position(&mut self) -> stamp::Position {
+    fn position(&mut self) -> stamp::MessagePosition {
         let names = [&*self.topic.stream, &*self.topic.topic, self.key];
         let hash = |seed, name: &&str| XxHash3_64::oneshot_with_seed(seed, name.as_bytes());
         let (seed, view) = (names.iter().fold(0, hash), &self.view);
         let fields = [view.offset, view.origin_timestamp, fingerprint(view).hash];
         let fields = fields.map(u64::to_le_bytes);
         let place = XxHash3_128::oneshot_with_seed(seed, fields.as_flattened());
-        stamp::Position::stable(place ^ view.id)
+        stamp::MessagePosition::stable(place ^ view.id)
     }
 
     fn has_opaque_headers(&self) -> bool {

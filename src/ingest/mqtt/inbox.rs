@@ -13,7 +13,7 @@ use super::io::{Ack, Defect, Publish};
 use crate::config::{MqttPlan, MqttProtocol};
 use crate::fanout::admission::Disposition;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::io::{Action, SourceCtx};
@@ -210,7 +210,7 @@ impl Columns for Received<'_> {
     }
 }
 
-impl Message for Received<'_> {
+impl SourceMessage for Received<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {

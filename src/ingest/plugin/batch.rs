@@ -123,7 +123,7 @@ impl Columns for Outgoing {
     }
 }
 
-impl writer::Message for Outgoing {
+impl writer::SourceMessage for Outgoing {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -131,10 +131,10 @@ impl writer::Message for Outgoing {
     }
 
     /// The plug-in's own id may name a row, or repeat.
-    fn position(&mut self) -> stamp::Position {
+    fn position(&mut self) -> stamp::MessagePosition {
         let ((seed, number), id) = (self.place, self.message.id.unwrap_or(0));
         let seed = XxHash3_64::oneshot_with_seed(seed, &id.to_le_bytes());
-        stamp::Position::stable(derive_id(seed, number, &self.message.payload))
+        stamp::MessagePosition::stable(derive_id(seed, number, &self.message.payload))
     }
 
     fn payload(&self) -> Option<&[u8]> {

@@ -20,7 +20,7 @@ use super::pager_of;
 use super::scan::Scan;
 use crate::config::{PollerPlan, SourceMode};
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::writer::Message;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::ingest::cursor::Cursor;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
@@ -374,7 +374,7 @@ impl Columns for Found<'_> {
     }
 }
 
-impl Message for Found<'_> {
+impl SourceMessage for Found<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {

@@ -1,4 +1,4 @@
-//! A row as the payload and the user headers of a message.
+//! Writes a row as the payload and the user headers of a message. These are the formats:
 //!
 //! ```text
 //! record  {"table_name":"s.t","operation_type":"UPDATE","timestamp":"…Z",
@@ -16,12 +16,12 @@
 mod column;
 mod debezium;
 mod iggy;
-mod size;
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 
+use self::column::min_column_payload_len;
 pub(crate) use self::column::put_bytea;
 pub(crate) use self::debezium::Debezium;
 pub(crate) use self::iggy::IggyRows;
@@ -30,27 +30,28 @@ use super::row::{Op, Row, TxHead};
 use crate::config::EnvelopePlan;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_typed;
+use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{Column, OldKind, Tuple, TupleColumns};
 use crate::pg_wire::value::{
-    SHORT, ValueOptions, json_from_binary, json_from_text, json_opaque, json_string,
+    SHORT, ValueOptions, json_from_binary, json_from_text, json_least, json_opaque, json_string,
 };
 use crate::time::civil_from_days;
 
-/// Kinds of header values.
+/// Iggy's codes for the types of header values.
 const KIND_STRING: u8 = 2;
 pub(crate) const KIND_UINT64: u8 = 12;
-/// The size limit of a key's values in a report.
-const LARGEST_KEY: usize = 4096;
+/// The most bytes of key values that are quoted in logs, status and dead letters.
+const MAX_KEY_BYTES: usize = 4096;
 
 /// The options for a message's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EnvelopeOptions {
     /// The payload format.
     pub form: EnvelopePlan,
-    /// Table, operation and time in the payload of `record`.
+    /// Whether the `record` format includes the table, the operation and the time.
     pub include_metadata: bool,
-    /// Numeric as a JSON string.
+    /// Whether values of type numeric are written as JSON strings, which keeps their precision.
     pub numeric_as_string: bool,
 }
 
@@ -59,29 +60,31 @@ pub struct EnvelopeOptions {
 pub struct Envelope {
     options: EnvelopeOptions,
     values: ValueOptions,
-    common: Common,
-    writer: Writer,
+    shared: SharedRowParts,
+    writer: PayloadWriter,
     iggy: Option<IggyRows>,
     pub(crate) debezium: Option<Box<Debezium>>,
 }
 
-/// Which function writes a payload. One byte decides, so that a format costs the others nothing.
+/// Selects the function that writes a payload. It is decided once, so that each row tests only one
+/// byte, however many formats exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Writer {
+enum PayloadWriter {
     Record,
     Flat,
     Other,
 }
 
-/// The parts that all rows of one transaction, table and operation share.
+/// The encoded parts that all rows of one transaction, table and operation share. They are written
+/// once and copied into each message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Common {
-    of: Option<(TxHead, u32, Op)>,
-    /// The rows were read by a query.
+struct SharedRowParts {
+    written_for: Option<(TxHead, u32, Op)>,
+    /// Whether the rows were read by a query, as in a snapshot, and not from the WAL.
     is_select: bool,
-    /// The start of a record up to its `data`.
+    /// The start of a `record` payload, up to and including the key `data`.
     head: Vec<u8>,
-    /// The user headers.
+    /// The encoded user headers.
     headers: Vec<u8>,
 }
 
@@ -90,7 +93,8 @@ struct Common {
 pub enum Rendered {
     /// A payload was appended.
     Payload {
-        /// Values that did not match their type's format and were sent as the server's text.
+        /// The number of values that did not match their type's format and were sent as the
+        /// server's text.
         odd_values: u32,
     },
     /// The payload would exceed the frame limit. Nothing was appended.
@@ -98,12 +102,14 @@ pub enum Rendered {
         /// A lower bound on the payload's size.
         least: usize,
     },
-    /// There is nothing to send: Iggy's SDK takes no empty payload. Nothing was appended.
+    /// The row has no payload, for this reason, and nothing was appended. Iggy's SDK does not
+    /// accept an empty payload.
     Nothing(NoPayload),
 }
 
 impl Rendered {
-    /// The number of odd values, or why the batch gets no message.
+    /// Converts the result of rendering into the batch writer's terms: the number of malformed
+    /// values, or the reason why the row is left out.
     #[inline(always)]
     pub(crate) fn into_payload(
         rendered: Result<Rendered, EnvelopeError>,
@@ -126,7 +132,8 @@ pub enum NoPayload {
     Empty,
     /// The column is an unchanged TOAST value that the server did not send.
     Unchanged,
-    /// DELETE without that column in the replica identity, or TRUNCATE.
+    /// The change does not carry the column: it is a TRUNCATE, or a DELETE whose replica identity
+    /// lacks the column.
     NoRow,
 }
 
@@ -155,9 +162,9 @@ pub enum EnvelopeError {
     NoColumn {
         /// The column's name.
         column: String,
-        /// The table.
+        /// The table's name.
         table: String,
-        /// The transaction.
+        /// The commit LSN of the row's transaction.
         lsn: Lsn,
     },
     /// The payload column's value does not match `payload_format`.
@@ -168,13 +175,13 @@ pub enum EnvelopeError {
     WrongForm {
         /// The column's name.
         column: String,
-        /// The table.
+        /// The table's name.
         table: String,
-        /// Beginning of the value.
+        /// The first bytes of the value.
         seen: String,
-        /// What the format takes.
+        /// What `payload_format` requires.
         expected: &'static str,
-        /// The transaction.
+        /// The commit LSN of the row's transaction.
         lsn: Lsn,
     },
 }
@@ -184,25 +191,32 @@ impl Envelope {
     pub fn new(options: EnvelopeOptions) -> Envelope {
         let values = ValueOptions { numeric_as_string: options.numeric_as_string };
         let writer = match options.form {
-            EnvelopePlan::Record => Writer::Record,
-            EnvelopePlan::Flat => Writer::Flat,
-            EnvelopePlan::Column { .. } => Writer::Other,
+            EnvelopePlan::Record => PayloadWriter::Record,
+            EnvelopePlan::Flat => PayloadWriter::Flat,
+            EnvelopePlan::Column { .. } => PayloadWriter::Other,
         };
-        Envelope { options, values, common: Common::default(), writer, iggy: None, debezium: None }
+        Envelope {
+            options,
+            values,
+            shared: SharedRowParts::default(),
+            writer,
+            iggy: None,
+            debezium: None,
+        }
     }
 
-    /// Writes records as Iggy's source does for these rows, if there are any.
+    /// Uses the format of Iggy's own Postgres connector, if `iggy` is given.
     pub(crate) fn with_iggy(self, iggy: Option<IggyRows>) -> Envelope {
-        let writer = if iggy.is_some() { Writer::Other } else { self.writer };
+        let writer = if iggy.is_some() { PayloadWriter::Other } else { self.writer };
         Envelope { writer, iggy, ..self }
     }
 
     pub(crate) fn with_debezium(self, debezium: Debezium) -> Envelope {
-        Envelope { writer: Writer::Other, debezium: Some(Box::new(debezium)), ..self }
+        Envelope { writer: PayloadWriter::Other, debezium: Some(Box::new(debezium)), ..self }
     }
 
-    /// Appends the payload of a row without the columns of index `strip`, ascending. After an
-    /// error `out` is as it was.
+    /// Appends the payload of a row, without the columns at the ascending indexes in `strip`. After
+    /// an error, `out` is unchanged.
     #[inline(always)]
     pub fn render(
         &mut self,
@@ -213,21 +227,22 @@ impl Envelope {
         if let Some(least) = self.too_large(out, row, strip) {
             return Ok(Rendered::TooLarge { least });
         }
-        self.look_at(row);
+        self.update_shared_parts(row);
         let odd_values = match self.writer {
-            Writer::Record => self.record(out, row, strip),
-            Writer::Flat => self.flat(out, row, strip),
-            Writer::Other => {
+            PayloadWriter::Record => self.write_record(out, row, strip),
+            PayloadWriter::Flat => self.write_flat(out, row, strip),
+            PayloadWriter::Other => {
                 if let EnvelopePlan::Column { column, format } = &self.options.form {
                     return self.column(out, row, column, *format);
                 }
-                self.foreign_record(out, row, strip)
+                self.debezium_or_iggy_record(out, row, strip)
             }
         };
         Ok(Rendered::Payload { odd_values })
     }
 
-    /// The row's key columns as a JSON object, with `null` where they are unknown or large.
+    /// The row's key columns as a JSON object. It is `null` if the key is unknown or larger than
+    /// 4 KiB.
     pub fn key(&self, row: &Row<'_, '_>) -> Vec<u8> {
         let size = |tuple: &Tuple<'_>| {
             let keys = tuple.iter().zip(&row.relation.columns).filter(|(_, column)| column.key);
@@ -239,8 +254,10 @@ impl Envelope {
         };
         let tuple = row.new.or(row.old.map(|(_, old)| old));
         let mut out = Vec::new();
-        match tuple.filter(|tuple| (1..=LARGEST_KEY).contains(&size(tuple))) {
-            Some(tuple) => _ = self.object(&mut out, row, tuple, Image::Old(OldKind::Key), &[]),
+        match tuple.filter(|tuple| (1..=MAX_KEY_BYTES).contains(&size(tuple))) {
+            Some(tuple) => {
+                _ = self.write_object(&mut out, row, tuple, RowImage::Old(OldKind::Key), &[])
+            }
             None => out.extend_from_slice(b"null"),
         }
         out
@@ -249,51 +266,54 @@ impl Envelope {
     /// Appends the user headers of a row.
     #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
-        self.look_at(row);
+        self.update_shared_parts(row);
         self.headers_of_rendered(out);
     }
 
-    /// The same for the row whose payload [`Envelope::render`] has just written.
+    /// Appends the user headers of the row whose payload [`Envelope::render`] has just written,
+    /// which skips one check.
     #[inline(always)]
     pub(crate) fn headers_of_rendered(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.common.headers);
+        out.extend_from_slice(&self.shared.headers);
     }
 
-    /// Updates [`Common`] for this row.
+    /// Rewrites the [`SharedRowParts`] parts if this row has another transaction, table or
+    /// operation than the previous one.
     #[inline(always)]
-    fn look_at(&mut self, row: &Row<'_, '_>) {
-        let of = Some((row.tx, row.relation.version, row.op));
-        if self.common.of != of {
-            self.write_common(row);
+    fn update_shared_parts(&mut self, row: &Row<'_, '_>) {
+        let written_for = Some((row.tx, row.relation.version, row.op));
+        if self.shared.written_for != written_for {
+            self.write_shared_parts(row);
         }
     }
 
     #[inline(never)]
-    fn write_common(&mut self, row: &Row<'_, '_>) {
+    fn write_shared_parts(&mut self, row: &Row<'_, '_>) {
         if row.is_of_snapshot() {
             return self.begin_select(row);
         }
-        let headers = &mut self.common.headers;
+        let headers = &mut self.shared.headers;
         headers.clear();
         let mut text = [0; 17];
         encode_typed(headers, "lsn", KIND_STRING, lsn_text(row.tx.final_lsn, &mut text));
         encode_typed(headers, "xid", KIND_UINT64, &u64::from(row.tx.xid).to_le_bytes());
         let commit_ts = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
         encode_typed(headers, "commit_ts", KIND_UINT64, &commit_ts.to_le_bytes());
-        self.finish_common(row, row.op.as_str(), row.op.letter());
+        self.finish_shared_parts(row, row.op.as_str(), row.op.letter());
     }
 
-    /// Rows with the relation, time and operation of `row` are written as read by a query: their
-    /// operation is SELECT, and their headers name no transaction.
+    /// Prepares the shared parts for rows that a query has read, which have the relation and time
+    /// of `row`. Their operation is SELECT, and their headers name no transaction.
     pub(crate) fn begin_select(&mut self, row: &Row<'_, '_>) {
-        self.common.headers.clear();
-        self.finish_common(row, "SELECT", "S");
+        self.shared.headers.clear();
+        self.finish_shared_parts(row, "SELECT", "S");
     }
 
     #[inline(always)]
-    fn finish_common(&mut self, row: &Row<'_, '_>, operation: &str, letter: &str) {
-        let Common { of, is_select, head, headers } = &mut self.common;
-        (*of, *is_select) = (Some((row.tx, row.relation.version, row.op)), letter == "S");
+    fn finish_shared_parts(&mut self, row: &Row<'_, '_>, operation: &str, letter: &str) {
+        let SharedRowParts { written_for, is_select, head, headers } = &mut self.shared;
+        *written_for = Some((row.tx, row.relation.version, row.op));
+        *is_select = letter == "S";
         encode_typed(headers, "table", KIND_STRING, row.relation.table.as_bytes());
         encode_typed(headers, "op", KIND_STRING, letter.as_bytes());
         head.clear();
@@ -314,61 +334,73 @@ impl Envelope {
     }
 
     #[inline(always)]
-    fn record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
-        out.extend_from_slice(&self.common.head);
-        let mut written = Written::default();
+    fn write_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+        out.extend_from_slice(&self.shared.head);
+        let mut written = ObjectSummary::default();
         match row.new {
-            Some(new) => written = self.object(out, row, new, Image::New, strip),
+            Some(new) => written = self.write_object(out, row, new, RowImage::New, strip),
             None => out.extend_from_slice(b"null"),
         }
         match row.old {
             Some((kind, old)) => {
                 out.extend_from_slice(b",\"old_data\":");
-                written.odd += self.old_data(out, row, (kind, old), strip);
+                written.malformed_values += self.write_old_data(out, row, kind, old, strip);
             }
             None => out.extend_from_slice(b",\"old_data\":null"),
         }
         if written.unchanged {
             out.extend_from_slice(b",\"unchanged\":");
-            unchanged(out, row, strip);
+            write_unchanged_names(out, row, strip);
         }
         out.push(b'}');
-        written.odd
+        written.malformed_values
     }
 
-    /// The record of Debezium or of Iggy's source.
+    /// Appends the payload in the format of Debezium or of Iggy's connector. Returns the number of
+    /// malformed values.
     #[inline(never)]
-    fn foreign_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+    fn debezium_or_iggy_record(
+        &mut self,
+        out: &mut Vec<u8>,
+        row: &Row<'_, '_>,
+        strip: &[usize],
+    ) -> u32 {
         let Some(debezium) = &self.debezium else {
             self.iggy_record(out, row, strip);
             return 0;
         };
-        debezium.row(out, row, strip, self.common.is_select)
+        debezium.row(out, row, strip, self.shared.is_select)
     }
 
-    /// Appends the old row. The destination's name has the new value of a column in `strip`, so an
-    /// old value that differs stays.
+    /// Appends the old row. A column in `strip` is left out only if its value is unchanged, because
+    /// the destination's name carries only the new value.
     #[inline(never)]
-    fn old_data(
+    fn write_old_data(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
-        (kind, old): (OldKind, Tuple<'_>),
+        kind: OldKind,
+        old: Tuple<'_>,
         strip: &[usize],
     ) -> u32 {
-        let is_same = |at: &usize| row.old_value(*at).is_none_or(|it| row.column(*at) == Some(it));
+        let is_same =
+            |at: &usize| row.old_value(*at).is_none_or(|old| row.column(*at) == Some(old));
         let strip: Cow<'_, [usize]> = match strip.iter().all(is_same) {
             true => strip.into(),
             false => strip.iter().copied().filter(is_same).collect(),
         };
-        self.object(out, row, old, Image::Old(kind), &strip).odd
+        self.write_object(out, row, old, RowImage::Old(kind), &strip).malformed_values
     }
 
     #[inline(never)]
-    fn flat(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+    fn write_flat(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
         match (row.new, row.old) {
-            (Some(new), _) => self.object(out, row, new, Image::New, strip).odd,
-            (None, Some((kind, old))) => self.object(out, row, old, Image::Old(kind), strip).odd,
+            (Some(new), _) => {
+                self.write_object(out, row, new, RowImage::New, strip).malformed_values
+            }
+            (None, Some((kind, old))) => {
+                self.write_object(out, row, old, RowImage::Old(kind), strip).malformed_values
+            }
             (None, None) => {
                 out.extend_from_slice(b"{}");
                 0
@@ -377,45 +409,48 @@ impl Envelope {
     }
 
     #[inline(always)]
-    fn object(
+    fn write_object(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
         tuple: Tuple<'_>,
-        image: Image,
+        image: RowImage,
         strip: &[usize],
-    ) -> Written {
+    ) -> ObjectSummary {
         let (start, mut values) = (out.len(), tuple.iter());
         let columns = &*row.relation.columns;
-        let next = self.texts(out, plain(columns, 0, image, strip), &mut values);
+        let next =
+            self.write_plain_members(out, fast_path_columns(columns, 0, image, strip), &mut values);
         let written = match next < columns.len() {
-            true => self.members(out, row, (next, values), image, strip),
-            false => Written::default(),
+            true => self.write_any_members(out, row, next, values, image, strip),
+            false => ObjectSummary::default(),
         };
-        open(out, start, b'{');
+        open_bracket(out, start, b'{');
         out.push(b'}');
         written
     }
 
-    /// Appends the members from the column of index `next` on, whatever their values are.
+    /// Appends the columns from index `next` on as JSON members. This is the slow path, which also
+    /// handles stripped, unchanged, binary and malformed values.
     #[inline(never)]
-    fn members(
+    fn write_any_members(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
-        (mut next, mut values): (usize, TupleColumns<'_>),
-        image: Image,
+        mut next: usize,
+        mut values: TupleColumns<'_>,
+        image: RowImage,
         mut strip: &[usize],
-    ) -> Written {
-        let (columns, mut written) = (&*row.relation.columns, Written::default());
+    ) -> ObjectSummary {
+        let (columns, mut written) = (&*row.relation.columns, ObjectSummary::default());
         while let (index, Some(column)) = (next, columns.get(next)) {
             let value = match (values.next(), strip) {
                 (_, [stripped, behind @ ..]) if *stripped == index => {
                     strip = behind;
                     None
                 }
-                _ if image == Image::Old(OldKind::Key) && !column.key => None,
-                (Some(Column::Unchanged), _) if image == Image::New => {
+                _ if image == RowImage::Old(OldKind::Key) && !column.key => None,
+                (Some(Column::Unchanged), _) if image == RowImage::New => {
                     let old = row.unchanged_value(index);
                     written.unchanged |= old.is_none();
                     old
@@ -424,16 +459,21 @@ impl Envelope {
             };
             if let Some(value) = value {
                 column.put_key(out);
-                written.odd += self.value(out, column, value);
+                written.malformed_values += self.write_value(out, column, value);
             }
-            next += 1 + self.texts(out, plain(columns, next + 1, image, strip), &mut values);
+            next += 1 + self.write_plain_members(
+                out,
+                fast_path_columns(columns, next + 1, image, strip),
+                &mut values,
+            );
         }
         written
     }
 
-    /// Appends members while their values are NULL or valid text, and returns their number.
+    /// The fast path: appends columns as JSON members while their values are NULL or valid text.
+    /// Returns how many it appended.
     #[inline(never)] // a loop with so little to keep has it all in registers
-    fn texts(
+    fn write_plain_members(
         &self,
         out: &mut Vec<u8>,
         columns: &[RelationColumn],
@@ -448,7 +488,7 @@ impl Envelope {
                         && here
                             .peek()
                             .is_some_and(|block| column.put_short(out, block, text.len()))
-                        || self.member(out, column, text) => {}
+                        || self.write_text_member(out, column, text) => {}
                 Some(Column::Null) => {
                     column.put_key(out);
                     out.extend_from_slice(b"null");
@@ -463,17 +503,19 @@ impl Envelope {
         columns.len()
     }
 
-    /// Appends a key and its value, or nothing if the value does not match its type's format.
+    /// Appends a column's name and value as a JSON member. If the value does not match its type's
+    /// format, it appends nothing and returns false.
     #[inline(never)]
-    fn member(&self, out: &mut Vec<u8>, column: &RelationColumn, text: &[u8]) -> bool {
+    fn write_text_member(&self, out: &mut Vec<u8>, column: &RelationColumn, text: &[u8]) -> bool {
         let start = out.len();
         column.put_key(out);
         json_from_text(out, column.form, text, self.values).map_err(|_| out.truncate(start)).is_ok()
     }
 
-    /// Appends a value. Returns 1 if it does not match its type's format.
+    /// Appends a value as JSON. One that does not match its type's format is written as a string.
+    /// Returns 1 in that case, and otherwise 0.
     #[inline(never)]
-    fn value(&self, out: &mut Vec<u8>, column: &RelationColumn, value: Column<'_>) -> u32 {
+    fn write_value(&self, out: &mut Vec<u8>, column: &RelationColumn, value: Column<'_>) -> u32 {
         match value {
             Column::Text(text) => {
                 if json_from_text(out, column.form, text, self.values).is_err() {
@@ -493,34 +535,35 @@ impl Envelope {
     }
 }
 
-/// Which side of a change.
+/// Whether a tuple is the row after a change or the row before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Image {
+enum RowImage {
     New,
     Old(OldKind),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Written {
-    odd: u32,
-    /// A value was left out.
+struct ObjectSummary {
+    malformed_values: u32,
+    /// Whether an unchanged TOAST value was left out.
     unchanged: bool,
 }
 
-/// The columns from `next` up to the first that may have to be left out.
+/// The columns that the fast path may write: those from index `next` up to the first that may have
+/// to be left out.
 #[inline(always)]
-fn plain<'r>(
+fn fast_path_columns<'r>(
     columns: &'r [RelationColumn],
     next: usize,
-    image: Image,
+    image: RowImage,
     strip: &[usize],
 ) -> &'r [RelationColumn] {
     let kept = columns.get(next..strip.first().copied().unwrap_or(columns.len()));
-    kept.filter(|_| image != Image::Old(OldKind::Key)).unwrap_or_default()
+    kept.filter(|_| image != RowImage::Old(OldKind::Key)).unwrap_or_default()
 }
 
 #[cold]
-fn unchanged(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
+fn write_unchanged_names(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
     let Some(new) = row.new else { return };
     let start = out.len();
     for (index, (value, column)) in new.iter().zip(&row.relation.columns).enumerate() {
@@ -530,20 +573,22 @@ fn unchanged(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
         }
         out.extend_from_slice(column.json_key.strip_suffix(b":").unwrap_or_default());
     }
-    open(out, start, b'[');
+    open_bracket(out, start, b'[');
     out.push(b']');
 }
 
-/// Replaces the leading comma of the output since `start`, if there is any, with `bracket`.
+/// Opens a JSON object or array that was written from `start` on. Each member is written with a
+/// leading comma, so the first comma is replaced by `bracket`.
 #[inline]
-fn open(out: &mut Vec<u8>, start: usize, bracket: u8) {
+fn open_bracket(out: &mut Vec<u8>, start: usize, bracket: u8) {
     match out.get_mut(start) {
         Some(comma) => *comma = bracket,
         None => out.push(bracket),
     }
 }
 
-/// RFC 3339 in UTC with microseconds, of µs since the Unix epoch from 1970 to 9999.
+/// Appends a time as RFC 3339 in UTC. `micros` counts from the Unix epoch, and is clamped to the
+/// years 1970 to 9999.
 fn put_timestamp(out: &mut Vec<u8>, micros: i64) {
     const LAST: u64 = 253_402_300_799_999_999;
     let micros = u64::try_from(micros).unwrap_or(0).min(LAST);
@@ -561,7 +606,7 @@ fn put_timestamp(out: &mut Vec<u8>, micros: i64) {
     out.extend_from_slice(&text);
 }
 
-/// Decimal digits, right-aligned.
+/// Fills `place` with the decimal digits of `number`, padded with leading zeros.
 fn put_digits(place: &mut [u8], mut number: u64) {
     for digit in place.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
@@ -569,7 +614,8 @@ fn put_digits(place: &mut [u8], mut number: u64) {
     }
 }
 
-/// `16/B374D848`, without the formatting machinery.
+/// Formats an LSN as in `16/B374D848`. It avoids `std::fmt`, which is slow for something done in
+/// every transaction.
 fn lsn_text(lsn: Lsn, room: &mut [u8; 17]) -> &[u8] {
     let slash = put_hex(room, 17, lsn.0 & 0xffff_ffff) - 1;
     room[slash] = b'/';
@@ -577,7 +623,8 @@ fn lsn_text(lsn: Lsn, room: &mut [u8; 17]) -> &[u8] {
     &room[start..]
 }
 
-/// Writes hexadecimal digits that end before `end`, and returns their start.
+/// Writes `number` in hexadecimal so that it ends just before the index `end`. Returns the index of
+/// its first digit.
 fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
     let mut at = end;
     loop {
@@ -588,4 +635,57 @@ fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
             return at;
         }
     }
+}
+
+/// A row of fewer bytes than this always fits a frame as JSON, unless its table has types that
+/// expand greatly.
+const LARGE: usize = 4 << 20;
+/// The corresponding size for tables with types that can expand greatly as JSON. A smaller row
+/// always fits a frame.
+const LARGE_IF_EXPANDING: usize = 4 << 10;
+
+/// Computes a lower bound on a large row's payload before it is written. Control characters grow
+/// sixfold as JSON, and a payload that exceeds the frame limit must not be built.
+impl Envelope {
+    /// Returns a lower bound on the row's payload if that exceeds the frame limit. Otherwise it
+    /// reserves room in `out` for a large row, so that the buffer need not grow by doubling.
+    #[inline]
+    fn too_large(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> Option<usize> {
+        let wire = |tuple: Option<Tuple<'_>>| tuple.map_or(0, |tuple| tuple.wire().len());
+        let old = row.old.map(|(_, old)| old);
+        let bytes = wire(row.new) + wire(old);
+        if bytes < LARGE_IF_EXPANDING || bytes < LARGE && !row.relation.swells {
+            return None;
+        }
+        let least = self.min_payload_len(row, strip);
+        if least > MAX_REQUEST {
+            return Some(least);
+        }
+        if least >= LARGE {
+            out.reserve_exact(least + LARGE);
+        }
+        None
+    }
+
+    /// A lower bound on the payload's size, counting only the columns that are sent.
+    #[cold]
+    fn min_payload_len(&self, row: &Row<'_, '_>, strip: &[usize]) -> usize {
+        let len = |tuple| min_object_len(row, tuple, strip);
+        let old = row.old.map(|(_, old)| old);
+        match &self.options.form {
+            EnvelopePlan::Record => row.new.map_or(0, len) + old.map_or(0, len),
+            EnvelopePlan::Flat => row.new.or(old).map_or(0, len),
+            EnvelopePlan::Column { column, format } => min_column_payload_len(row, column, *format),
+        }
+    }
+}
+
+fn min_object_len<'a>(row: &Row<'_, 'a>, tuple: Tuple<'a>, strip: &[usize]) -> usize {
+    let columns = tuple.iter().zip(&row.relation.columns).enumerate();
+    let kept = columns.filter(|(index, _)| !strip.contains(index));
+    let sent = |index, value| match value {
+        Column::Unchanged => row.unchanged_value(index).unwrap_or(value),
+        value => value,
+    };
+    kept.map(|(index, (value, column))| json_least(column.form, sent(index, value))).sum()
 }

@@ -2,11 +2,11 @@
 
 use super::envelope::put_bytea;
 use crate::fanout::admission;
-use crate::fanout::naming::{Conversion, of_boolean};
+use crate::fanout::naming::{NameConversion, of_boolean};
 use crate::pg_wire::oid;
 
 /// The conversion for a builtin type. `None`: the server's text is the name.
-pub(crate) fn conversion(type_oid: u32) -> Option<Conversion> {
+pub(crate) fn conversion(type_oid: u32) -> Option<NameConversion> {
     match type_oid {
         oid::BOOL => Some(of_boolean),
         oid::BPCHAR => Some(without_padding),

@@ -9,12 +9,12 @@ use crate::pg_wire::pgoutput::{Column, OldKind, Tuple};
 /// The transaction a row belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxHead {
-    /// Its id.
+    /// The transaction id.
     pub xid: u32,
-    /// The LSN of the commit record. With test_decoding, which does not report that, the record's
-    /// end.
+    /// The LSN of the commit record. test_decoding does not report that, so with it this is the end
+    /// of the record.
     pub final_lsn: Lsn,
-    /// When it was committed, µs since the Unix epoch.
+    /// The commit time, in microseconds since the Unix epoch.
     pub commit_time_us: i64,
 }
 
@@ -55,7 +55,7 @@ impl Op {
         }
     }
 
-    /// Its first letter.
+    /// The first letter of the SQL keyword, as in the header `op`.
     pub fn letter(self) -> &'static str {
         match self {
             Op::Insert => "I",
@@ -66,25 +66,26 @@ impl Op {
     }
 }
 
-/// One change.
+/// One change to a row of a table.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'s, 'a> {
-    /// The table's description at that commit.
+    /// The table's name and columns at the time of the change.
     pub relation: &'s Relation,
-    /// The operation.
+    /// Whether the change is an INSERT, UPDATE, DELETE or TRUNCATE.
     pub op: Op,
-    /// The row afterwards; none after DELETE and TRUNCATE.
+    /// The row after the change, or `None` for DELETE and TRUNCATE.
     pub new: Option<Tuple<'a>>,
-    /// The row before, or its key, as far as the replica identity supplies it.
+    /// The row before the change, or only its key, as far as the replica identity supplies it.
     pub old: Option<(OldKind, Tuple<'a>)>,
-    /// Its transaction.
+    /// The transaction that made the change.
     pub tx: TxHead,
     /// The row's index in the transaction, from 0, counted before any filter.
     pub ordinal: u64,
 }
 
 impl<'a> Row<'_, 'a> {
-    /// A snapshot has read the row. Its transaction is the chunk's watermark and time.
+    /// Whether a table snapshot read the row. Its `tx` then holds the watermark LSN and the time of
+    /// the snapshot's chunk.
     pub(crate) fn is_of_snapshot(&self) -> bool {
         self.ordinal & crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG != 0
     }
@@ -108,7 +109,8 @@ impl<'a> Row<'_, 'a> {
         self.old_value(index).filter(|column| *column != Column::Null)
     }
 
-    /// A column of the old row if that was supplied: of a key tuple, only the key's columns.
+    /// A column's value in the old row, if the server sent it. If only the key was sent, the other
+    /// columns are unknown.
     pub fn old_value(&self, index: usize) -> Option<Column<'a>> {
         let (kind, old) = self.old?;
         if kind == OldKind::Key && !self.relation.columns.get(index)?.key {
@@ -126,7 +128,8 @@ impl Columns for Row<'_, '_> {
     }
 }
 
-/// The result of one message, or of the next part of a longer one.
+/// What decoding a replication message yields. A TRUNCATE or a replayed transaction yields several
+/// items.
 #[derive(Debug)]
 pub enum Item<'s, 'a> {
     /// A change to deliver.
@@ -142,19 +145,19 @@ pub enum Item<'s, 'a> {
     TransactionEnd {
         /// The end of the commit record, which becomes the position once all rows are acked.
         end_lsn: Lsn,
-        /// Its commit record.
+        /// The LSN of the commit record; see [`TxHead::final_lsn`].
         final_lsn: Lsn,
-        /// When it was committed, µs since the Unix epoch.
+        /// The commit time, in microseconds since the Unix epoch.
         commit_time_us: i64,
     },
-    /// See [`crate::ingest::postgres_cdc::confirm::Confirm::keepalive`].
+    /// A keepalive of the server; see [`crate::ingest::postgres_cdc::confirm::Confirm::keepalive`].
     Keepalive {
-        /// How far the server has read.
+        /// The WAL position up to which the server has decoded.
         wal_end: Lsn,
         /// Whether the server requests a reply.
         reply_requested: bool,
     },
-    /// An operation on a spill file.
+    /// An operation on a spill file, which the caller must perform.
     Spill(Spill),
     /// Nothing to deliver.
     Nothing,
@@ -166,7 +169,7 @@ pub enum Item<'s, 'a> {
 pub enum Spill {
     /// Write these bytes at `offset`, the end of the file. Offset 0 creates the file.
     Append {
-        /// The transaction.
+        /// The transaction id.
         xid: u32,
         /// The offset in the file.
         offset: u64,
@@ -176,16 +179,16 @@ pub enum Spill {
     /// Read `length` bytes at `offset` and hand them to
     /// [`crate::ingest::postgres_cdc::Stream::spilled`].
     Read {
-        /// The transaction.
+        /// The transaction id.
         xid: u32,
         /// The offset in the file.
         offset: u64,
-        /// The number of bytes.
+        /// The number of bytes to read.
         length: usize,
     },
     /// Delete the file.
     Drop {
-        /// The transaction.
+        /// The transaction id.
         xid: u32,
     },
 }

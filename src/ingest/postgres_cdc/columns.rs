@@ -1,9 +1,12 @@
-//! `exclude_columns`, `include_columns`, `header_columns` and `id_column`.
+//! Applies `exclude_columns`, `include_columns`, `header_columns` and `id_column` to captured rows.
 //!
 //! A row is copied without its excluded columns before it is routed, encoded or described, so no
-//! later step can reveal them. [`guard`] decides which columns those are while tables change,
-//! [`history`] follows them across restarts, [`places`] finds them in old changes, and [`shapes`]
-//! notices the DDL that no change shows. The parts that a polling source needs too are in
+//! later step can reveal them.
+//!
+//! Columns can be renamed or dropped while a capture runs. [`guard`] decides which columns are
+//! excluded in each version of a table, and [`history`] follows them across restarts. [`places`]
+//! identifies them in changes that were written before the DDL, and [`shapes`] detects DDL that the
+//! stream does not show. The parts that a polling source also needs are in
 //! [`crate::ingest::postgres::columns`].
 
 pub(crate) mod guard;
@@ -20,7 +23,7 @@ use hashbrown::HashMap;
 use self::guard::{Guard, TableColumns};
 use self::history::ColumnHistory;
 use crate::config::ColumnRules;
-use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::columns::labels::ColumnLabels;
 use crate::ingest::postgres::relation::{MAX_RELATIONS, Relation};
 use crate::ingest::postgres::row::Row;
 use crate::ingest::source::SourceError;
@@ -29,29 +32,30 @@ use crate::pg_wire::pgoutput::{Tuple, TupleBuilder};
 use crate::statefile::guarded::GuardedTable;
 use crate::status::reason;
 
-/// Applies the rules to the rows of a capture.
+/// Removes the excluded columns from captured rows, and finds their header and id columns.
 pub(crate) struct ColumnSelector {
     rules: Arc<ColumnRules>,
     guard: Guard,
-    /// By the version of the relation.
-    selections: HashMap<u32, Selection>,
+    /// The cached selection for each relation version.
+    selections: HashMap<u32, SentColumns>,
     new: TupleBuilder,
     old: TupleBuilder,
     /// Warnings that are still to be logged.
     warnings: Vec<String>,
 }
 
-/// What is sent of one version of a relation.
-struct Selection {
+/// The columns that are sent for one version of a relation.
+struct SentColumns {
     /// The relation without the excluded columns.
     relation: Relation,
-    /// For each column of the original.
+    /// For each column of the original relation, whether it is sent.
     is_sent: Vec<bool>,
-    labels: Labels,
+    labels: ColumnLabels,
 }
 
 impl ColumnSelector {
-    /// `has_oids`: the decoder reports the OIDs of tables.
+    /// Creates a selector. `has_oids` says whether the decoder reports table OIDs, and `saved` is
+    /// the column information from the checkpoint.
     pub fn new(
         rules: Arc<ColumnRules>,
         has_oids: bool,
@@ -63,27 +67,29 @@ impl ColumnSelector {
         ColumnSelector { rules, guard, selections, new, old, warnings }
     }
 
-    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether
+    /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
     /// [`ColumnSelector::guarded`] has changed.
     pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         self.selections.clear();
         self.guard.learn(tables, as_of, acked)
     }
 
-    /// What is saved of the tables with a list.
+    /// The column information to save for the tables that have `include_columns` or
+    /// `exclude_columns`.
     pub fn guarded(&self) -> Vec<GuardedTable> {
         self.guard.history.checkpoint()
     }
 
-    /// The row without its excluded columns. Call [`ColumnSelector::finish`] after its use.
+    /// Returns the row without its excluded columns, and its header and id columns. Call
+    /// [`ColumnSelector::finish`] when done with the row.
     pub fn select<'s>(
         &'s mut self,
         row: &Row<'s, 's>,
-    ) -> Result<(Row<'s, 's>, &'s Labels), SourceError> {
+    ) -> Result<(Row<'s, 's>, &'s ColumnLabels), SourceError> {
         if !self.selections.contains_key(&row.relation.version) {
             self.bind(row.relation, row.tx.final_lsn)?;
         }
-        let Selection { relation, is_sent, labels } = &self.selections[&row.relation.version];
+        let SentColumns { relation, is_sent, labels } = &self.selections[&row.relation.version];
         if relation.columns.len() == is_sent.len() {
             return Ok((*row, labels));
         }
@@ -111,12 +117,13 @@ impl ColumnSelector {
         let mut relation = original.clone();
         let mut flags = is_sent.iter();
         relation.columns.retain(|_| flags.next() == Some(&true));
-        // A table whose key is excluded has not lost it.
+        // The table still has its key; only the message lacks it. Clear the identity, so that no
+        // warning about a missing key is logged.
         if original.can_identify() && !relation.can_identify() {
             relation.identity = 0;
         }
-        let labels = Labels::new(&self.rules, &relation);
-        self.selections.insert(original.version, Selection { relation, is_sent, labels });
+        let labels = ColumnLabels::new(&self.rules, &relation);
+        self.selections.insert(original.version, SentColumns { relation, is_sent, labels });
         Ok(())
     }
 }

@@ -102,16 +102,16 @@ pub struct Confirm {
     /// The newest keepalive that came between transactions.
     kept: Option<Lsn>,
     /// Work that falls due at [`Confirm::wake_at`], before the regular interval ends.
-    due: Due,
+    due: StatusDue,
     /// A transaction is half received.
     inside: bool,
     /// Consecutive reply requests that suggest a shutdown.
-    questions: Questions,
+    questions: ReplyRequests,
     closing_since: Option<Millis>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Due {
+struct StatusDue {
     /// A reply request is unanswered.
     answer: bool,
     /// The durable position moved and is not confirmed yet.
@@ -121,7 +121,7 @@ struct Due {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Questions {
+struct ReplyRequests {
     at: Lsn,
     last: Millis,
     count: u32,
@@ -140,9 +140,9 @@ impl Confirm {
             last_asked: now,
             last_advance: now,
             kept: None,
-            due: Due::default(),
+            due: StatusDue::default(),
             inside: false,
-            questions: Questions::default(),
+            questions: ReplyRequests::default(),
             closing_since: None,
         }
     }
@@ -218,7 +218,7 @@ impl Confirm {
 
     /// Records evidence against a shutdown: the server accepts new sessions.
     pub fn server_runs(&mut self) {
-        self.questions = Questions::default();
+        self.questions = ReplyRequests::default();
         self.closing_since = None;
     }
 
@@ -317,11 +317,11 @@ impl Confirm {
             && last.at == wal_end
             && now.since(last.last) <= self.options.shutdown_gap;
         if self.durable >= wal_end {
-            self.questions = Questions::default();
+            self.questions = ReplyRequests::default();
             return;
         }
         let count = if again { last.count.saturating_add(1) } else { 1 };
-        self.questions = Questions { at: wal_end, last: now, count };
+        self.questions = ReplyRequests { at: wal_end, last: now, count };
         if count >= self.options.shutdown_questions {
             self.closing_since.get_or_insert(now);
         }

@@ -14,12 +14,12 @@ pub(super) struct Numbered {
 }
 
 /// The last step of a row; borrows only what it needs.
-pub(super) struct Filter<'f> {
+pub(super) struct RowFilter<'f> {
     pub options: &'f StreamOptions,
     pub counters: &'f mut StreamCounters,
 }
 
-impl Filter<'_> {
+impl RowFilter<'_> {
     #[inline(always)]
     pub fn row<'s, 'a>(
         self,

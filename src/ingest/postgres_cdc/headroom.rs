@@ -19,7 +19,7 @@ const WINDOW: Duration = TOOTH.saturating_mul(3);
 const SPACING: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct RetentionSample {
     at: Millis,
     retained: u64,
     confirmed: u64,
@@ -29,7 +29,7 @@ struct Sample {
 /// The recent history of one slot.
 #[derive(Debug, Default)]
 pub(super) struct Headroom {
-    samples: VecDeque<Sample>,
+    samples: VecDeque<RetentionSample>,
     /// The samples reach back a whole window.
     is_full: bool,
     /// Bytes by which the retained WAL grew, and in what time.
@@ -51,7 +51,7 @@ impl Headroom {
             self.is_full = true;
         }
         let has_unconfirmed = slot.unconfirmed > 0;
-        let last = Sample { at, retained: slot.retained, confirmed, has_unconfirmed };
+        let last = RetentionSample { at, retained: slot.retained, confirmed, has_unconfirmed };
         self.samples.push_back(last);
         self.growth = self.stall(last).or_else(|| self.trend(at));
     }
@@ -68,7 +68,7 @@ impl Headroom {
     }
 
     /// The growth since the slot has had WAL to confirm and has confirmed none.
-    fn stall(&self, last: Sample) -> Option<(u64, Duration)> {
+    fn stall(&self, last: RetentionSample) -> Option<(u64, Duration)> {
         let mut samples = self.samples.iter();
         let first = samples.find(|it| it.confirmed == last.confirmed && it.has_unconfirmed)?;
         let bytes = last.retained.saturating_sub(first.retained);

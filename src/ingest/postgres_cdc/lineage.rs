@@ -10,9 +10,9 @@
 
 use hashbrown::{HashMap, HashSet};
 
-use super::schemas::{MAX_TABLES, Survey};
+use super::schemas::{MAX_TABLES, SchemaInventory};
 use super::test_decoding::TableFact;
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::pg_wire::Lsn;
 
@@ -55,7 +55,7 @@ impl Claims {
         let mut claims = Claims::default();
         for table in known {
             let name = TableName { schema: table.schema.clone(), name: table.name.clone() };
-            let (since, holds) = (Lsn(table.since), table.custody != Custody::Released);
+            let (since, holds) = (Lsn(table.since), table.custody != CaptureStatus::Released);
             let mut claim = Claim { since, holds, ..Claim::lost(name.clone()) };
             if let Some(TableFact { schema, name, as_of, .. }) = facts.get(&table.oid) {
                 claim.table = TableName { schema: schema.clone(), name: name.clone() };
@@ -63,7 +63,7 @@ impl Claims {
             }
             if has_oids {
                 claims.by_oid.insert(table.oid, claim);
-            } else if let Custody::Succeeded(at) = table.custody {
+            } else if let CaptureStatus::Succeeded(at) = table.custody {
                 claims.by_name.insert(name, Claim { as_of: Lsn(at), holds: false, ..claim });
             }
         }
@@ -109,10 +109,14 @@ pub(crate) fn by_schema(known: &[KnownTable], tables: &Tables) -> impl Iterator<
 }
 
 /// Forgets the tables that were captured by their schema and are dropped.
-pub(crate) fn forget_dropped(known: &mut Vec<KnownTable>, tables: &Tables, survey: &Survey) {
-    let existing: HashSet<u32> = survey.tables.iter().map(|table| table.oid).collect();
+pub(crate) fn forget_dropped(
+    known: &mut Vec<KnownTable>,
+    tables: &Tables,
+    inventory: &SchemaInventory,
+) {
+    let existing: HashSet<u32> = inventory.tables.iter().map(|table| table.oid).collect();
     known.retain(|KnownTable { oid, schema, since, .. }| {
-        existing.contains(oid) || *since >= survey.wal_end.0 || !tables.has_schema(schema)
+        existing.contains(oid) || *since >= inventory.wal_end.0 || !tables.has_schema(schema)
     });
 }
 
@@ -124,19 +128,19 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
         if known.len() >= capacity && tables.has_schema(schema) {
             continue;
         }
-        let (schema, name, custody) = (schema.clone(), name.clone(), Custody::Captured);
+        let (schema, name, custody) = (schema.clone(), name.clone(), CaptureStatus::Captured);
         meet(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
     }
     let facts = by_oid(facts);
     known.retain_mut(|table| {
         table.custody = match (facts.get(&table.oid), table.custody) {
             (Some(now), _) if now.schema == table.schema && now.name == table.name => {
-                Custody::Captured
+                CaptureStatus::Captured
             }
-            (Some(_), Custody::Succeeded(at)) => return position.0 < at,
-            (Some(now), _) => Custody::Succeeded(now.as_of.0),
-            (None, Custody::Succeeded(_)) => return false,
-            (None, _) if tables.has_schema(&table.schema) => Custody::Released,
+            (Some(_), CaptureStatus::Succeeded(at)) => return position.0 < at,
+            (Some(now), _) => CaptureStatus::Succeeded(now.as_of.0),
+            (None, CaptureStatus::Succeeded(_)) => return false,
+            (None, _) if tables.has_schema(&table.schema) => CaptureStatus::Released,
             // Removing a name from the configuration also forgets its tables.
             (None, _) => return tables.includes(&table.schema, &table.name),
         };

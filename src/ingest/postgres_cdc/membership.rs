@@ -7,7 +7,7 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::setup::{WAL_END, read_all};
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::Tables;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
@@ -16,7 +16,7 @@ use crate::statefile::markers::publication_gap;
 use crate::status::advice::sql_name;
 
 /// Marks a member among the saved tables of a capture. No table is succeeded at this LSN.
-const MEMBER: Custody = Custody::Succeeded(u64::MAX);
+const MEMBER: CaptureStatus = CaptureStatus::Succeeded(u64::MAX);
 /// The members that are remembered (I5).
 const MAX_MEMBERS: usize = 4096;
 /// The OID of a member that a query has missed.
@@ -24,13 +24,13 @@ const ABSENT: u32 = 0;
 
 /// A table, a schema (no `name`), or all tables (no `schema` either).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Scope {
+struct MemberScope {
     schema: String,
     name: String,
 }
 
-impl Scope {
-    fn overlaps(&self, other: &Scope) -> bool {
+impl MemberScope {
+    fn overlaps(&self, other: &MemberScope) -> bool {
         let meet = |a: &str, b: &str| a.is_empty() || b.is_empty() || a == b;
         meet(&self.schema, &other.schema) && meet(&self.name, &other.name)
     }
@@ -53,25 +53,25 @@ impl Scope {
 }
 
 #[derive(Clone, Debug)]
-struct Member {
+struct PublicationMember {
     oid: u32,
-    scope: Scope,
+    scope: MemberScope,
     /// The member was published at least up to this LSN.
     verified: Lsn,
 }
 
-/// The answer to [`Membership::sql`].
+/// The answer to [`PublicationMembers::sql`].
 #[derive(Default)]
-struct Catalog {
+struct PublicationCatalog {
     wal_end: Lsn,
     has_publication: bool,
     is_empty: bool,
     /// The members that matter to the capture, and whether each has sent all rows of its table.
-    members: Vec<(u32, Scope, bool)>,
+    members: Vec<(u32, MemberScope, bool)>,
     /// The published tables whose names are not configured.
-    unconfigured: HashMap<u32, Scope>,
+    unconfigured: HashMap<u32, MemberScope>,
     /// The remembered tables and schemas that exist, published or not.
-    existing: HashSet<Scope>,
+    existing: HashSet<MemberScope>,
 }
 
 /// The result of one comparison with the catalog.
@@ -86,26 +86,26 @@ pub(crate) struct Review {
 
 /// The members of one publication, as last seen.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Membership {
-    members: Vec<Member>,
+pub(crate) struct PublicationMembers {
+    members: Vec<PublicationMember>,
 }
 
-impl Membership {
+impl PublicationMembers {
     /// Takes the members out of the saved tables.
-    pub fn take(saved: &mut Vec<KnownTable>) -> Membership {
-        let member = |KnownTable { oid, schema, name, since, .. }| Member {
+    pub fn take(saved: &mut Vec<KnownTable>) -> PublicationMembers {
+        let member = |KnownTable { oid, schema, name, since, .. }| PublicationMember {
             oid,
-            scope: Scope { schema, name },
+            scope: MemberScope { schema, name },
             verified: Lsn(since),
         };
-        Membership {
+        PublicationMembers {
             members: saved.extract_if(.., |it| it.custody == MEMBER).map(member).collect(),
         }
     }
 
     /// The members as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.members.iter().cloned().map(|Member { oid, scope, verified }| KnownTable {
+        self.members.iter().cloned().map(|PublicationMember { oid, scope, verified }| KnownTable {
             oid,
             schema: scope.schema,
             name: scope.name,
@@ -119,7 +119,8 @@ impl Membership {
     /// that takes a lock, so it is asked of new members only.
     pub fn sql(&self, publication: &str) -> String {
         let array = |values: Vec<String>| format!("ARRAY[{}]", values.join(", "));
-        let of = |text: fn(&Member) -> String| array(self.members.iter().map(text).collect());
+        let of =
+            |text: fn(&PublicationMember) -> String| array(self.members.iter().map(text).collect());
         format!(
             "WITH p AS (SELECT oid, puballtables FROM pg_catalog.pg_publication \
              WHERE pubname = {publication}), found (what, id, schema, name, is_complete) AS ( \
@@ -156,17 +157,18 @@ impl Membership {
         )
     }
 
-    /// Compares the members with an answer that includes the one to [`Membership::sql`]. Everything
-    /// before `position` is delivered.
+    /// Compares the members with an answer that includes the one to [`PublicationMembers::sql`].
+    /// Everything before `position` is delivered.
     pub fn review(
         &mut self,
         answer: &[Rows],
-        (publication, tables): (&str, &Tables),
+        publication: &str,
+        tables: &Tables,
         position: Lsn,
     ) -> Result<Review, Finding> {
         let is_ours = |rows: &Rows| rows.columns.first().is_some_and(|name| name == "what");
         let Some(at) = answer.iter().position(is_ours) else { return Ok(Review::default()) };
-        let catalog = Catalog::read(&answer[at..=at], tables)?;
+        let catalog = PublicationCatalog::read(&answer[at..=at], tables)?;
         let present: HashSet<u32> = catalog.members.iter().map(|it| it.0).collect();
         let before = std::mem::take(&mut self.members);
         let oids_before: Vec<u32> = before.iter().map(|it| it.oid).collect();
@@ -178,20 +180,21 @@ impl Membership {
                 _ if now == Some(&member.scope) => {}
                 // It is published under another name, and no table has taken its own.
                 _ if now.is_some() && !catalog.existing.contains(&member.scope) => {
-                    renamed.push(Member { verified: position, ..member });
+                    renamed.push(PublicationMember { verified: position, ..member });
                 }
                 Some((_, scope, true)) if member.oid != ABSENT && *scope == member.scope => {}
                 Some(_) => returned.push(member),
-                None => absent.push(Member { oid: ABSENT, ..member }),
+                None => absent.push(PublicationMember { oid: ABSENT, ..member }),
             }
         }
-        if catalog.is_empty && absent.iter().all(|it| it.scope != Scope::default()) {
+        if catalog.is_empty && absent.iter().all(|it| it.scope != MemberScope::default()) {
             let verified = absent.iter().map(|it| it.verified).max().unwrap_or(position);
-            absent.push(Member { oid: ABSENT, scope: Scope::default(), verified });
+            absent.push(PublicationMember { oid: ABSENT, scope: MemberScope::default(), verified });
         }
         let finding = catalog.finding(&absent, publication, tables);
         let members = catalog.members.into_iter();
-        let members = members.map(|(oid, scope, _)| Member { oid, scope, verified: position });
+        let members =
+            members.map(|(oid, scope, _)| PublicationMember { oid, scope, verified: position });
         self.members = members.chain(renamed).chain(absent).take(MAX_MEMBERS).collect();
         let has_changed = !self.members.iter().map(|it| it.oid).eq(oids_before);
         Ok(Review { gap: gap(&returned, catalog.wal_end), finding, has_changed })
@@ -199,23 +202,25 @@ impl Membership {
 
     /// Forgets the members that are missing, and returns their gap up to `wal_end`.
     pub fn release(&mut self, wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
-        let absent: Vec<Member> = self.members.extract_if(.., |it| it.oid == ABSENT).collect();
+        let absent: Vec<PublicationMember> =
+            self.members.extract_if(.., |it| it.oid == ABSENT).collect();
         gap(&absent, wal_end)
     }
 }
 
-fn gap(members: &[Member], wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
+fn gap(members: &[PublicationMember], wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
     let first = members.iter().map(|it| it.verified).min()?;
     Some((first, wal_end, publication_gap(&names(members.iter().map(|member| &member.scope)))))
 }
 
-fn names<'a>(scopes: impl Iterator<Item = &'a Scope>) -> String {
-    let named: Vec<String> = scopes.filter(|it| !it.schema.is_empty()).map(Scope::text).collect();
-    if named.is_empty() { Scope::default().text() } else { named.join(", ") }
+fn names<'a>(scopes: impl Iterator<Item = &'a MemberScope>) -> String {
+    let named: Vec<String> =
+        scopes.filter(|it| !it.schema.is_empty()).map(MemberScope::text).collect();
+    if named.is_empty() { MemberScope::default().text() } else { named.join(", ") }
 }
 
 /// Whether the capture depends on a member of this kind.
-fn matters(what: &str, scope: &Scope, tables: &Tables) -> bool {
+fn matters(what: &str, scope: &MemberScope, tables: &Tables) -> bool {
     match (what, tables) {
         ("table", _) => tables.lists(&scope.schema, &scope.name),
         // The partitions of a root may be configured in its place.
@@ -227,11 +232,11 @@ fn matters(what: &str, scope: &Scope, tables: &Tables) -> bool {
     }
 }
 
-impl Catalog {
-    fn read(answer: &[Rows], tables: &Tables) -> Result<Catalog, Finding> {
-        let mut catalog = Catalog { is_empty: true, ..Catalog::default() };
+impl PublicationCatalog {
+    fn read(answer: &[Rows], tables: &Tables) -> Result<PublicationCatalog, Finding> {
+        let mut catalog = PublicationCatalog { is_empty: true, ..PublicationCatalog::default() };
         for row in read_all("the publication's members", answer, Ok)? {
-            let scope = Scope { schema: row.text("schema")?, name: row.text("name")? };
+            let scope = MemberScope { schema: row.text("schema")?, name: row.text("name")? };
             let what = row.text("what")?;
             catalog.wal_end = row.parsed("wal_end")?;
             catalog.has_publication |= what == "publication" || what == "all";
@@ -255,9 +260,14 @@ impl Catalog {
     }
 
     /// A table that `tables` lists and the publication lacks is refused by the name query instead.
-    fn finding(&self, absent: &[Member], publication: &str, tables: &Tables) -> Option<Finding> {
+    fn finding(
+        &self,
+        absent: &[PublicationMember],
+        publication: &str,
+        tables: &Tables,
+    ) -> Option<Finding> {
         let lacking = absent.iter().map(|it| &it.scope).filter(|it| self.existing.contains(*it));
-        let list = lacking.clone().map(Scope::sql).collect::<Vec<_>>().join(", ");
+        let list = lacking.clone().map(MemberScope::sql).collect::<Vec<_>>().join(", ");
         // Postgres 14 takes the keyword only once.
         let list = match lacking.clone().all(|it| !it.name.is_empty()) {
             true => list.replace(", TABLE ONLY ", ", ONLY "),

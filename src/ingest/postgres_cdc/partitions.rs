@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::setup::{few, read_all};
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::query::{Rows, quote_literal};
@@ -24,7 +24,7 @@ pub(crate) const HAS_MOVED: &str = "NOT EXISTS (SELECT FROM pg_catalog.pg_attrib
 
 /// A partition, or a root as its own partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Partition {
+struct TablePartition {
     name: TableName,
     root: u32,
     /// The transaction that made it a partition.
@@ -35,36 +35,39 @@ struct Partition {
 
 /// The partitions at the last query, by OID.
 #[derive(Debug, Default)]
-pub(crate) struct Partitions {
-    known: BTreeMap<u32, Partition>,
+pub(crate) struct TablePartitions {
+    known: BTreeMap<u32, TablePartition>,
     /// A table has found no room, which is reported once.
     is_full: bool,
 }
 
-impl Partitions {
+impl TablePartitions {
     /// Takes the entries out of the saved tables.
-    pub fn take(saved: &mut Vec<KnownTable>) -> Partitions {
+    pub fn take(saved: &mut Vec<KnownTable>) -> TablePartitions {
         let arrival = |table: &KnownTable| match table.custody {
-            Custody::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
+            CaptureStatus::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
             _ => None,
         };
         let entry = |table: KnownTable| {
             let (arrival, root, file) = (arrival(&table)?, table.since >> 32, table.since);
             let name = TableName { schema: table.schema, name: table.name };
-            Some((table.oid, Partition { name, root: root as u32, arrival, file: file as u32 }))
+            Some((
+                table.oid,
+                TablePartition { name, root: root as u32, arrival, file: file as u32 },
+            ))
         };
         let entries = saved.extract_if(.., |table| arrival(table).is_some());
-        Partitions { known: entries.filter_map(entry).collect(), is_full: false }
+        TablePartitions { known: entries.filter_map(entry).collect(), is_full: false }
     }
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.known.iter().map(|(oid, Partition { name, root, arrival, file })| KnownTable {
+        self.known.iter().map(|(oid, TablePartition { name, root, arrival, file })| KnownTable {
             oid: *oid,
             schema: name.schema.clone(),
             name: name.name.clone(),
             since: (u64::from(*root) << 32) | u64::from(*file),
-            custody: Custody::Succeeded((MARK << 32) | u64::from(*arrival)),
+            custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(*arrival)),
         })
     }
 
@@ -86,7 +89,7 @@ impl Partitions {
         )
     }
 
-    /// Compares the partitions with an answer that includes the one to [`Partitions::sql`].
+    /// Compares the partitions with an answer that includes the one to [`TablePartitions::sql`].
     /// Returns the warnings, or `None` if there is nothing new to save.
     pub fn review(
         &mut self,
@@ -96,7 +99,7 @@ impl Partitions {
         let is_ours = |rows: &Rows| rows.columns.first().is_some_and(|it| it == "partition_root");
         let Some(at) = answer.iter().position(is_ours) else { return Ok(None) };
         let found = read_all("the partitions", &answer[at..=at], |row| {
-            let partition = Partition {
+            let partition = TablePartition {
                 name: row.table("schema", "name")?,
                 root: row.parsed("partition_root")?,
                 arrival: row.parsed("arrival")?,
@@ -122,12 +125,12 @@ impl Partitions {
             warnings.push(warning("partition_limit", found, "divide the tables among sources"));
         }
         let has_changed = known != self.known || is_full != self.is_full;
-        *self = Partitions { known, is_full };
+        *self = TablePartitions { known, is_full };
         Ok(has_changed.then_some(warnings))
     }
 
     /// The warnings about one root, which is the first of its `tree`.
-    fn compare(&self, tree: &[(u32, Partition, bool)]) -> Vec<Finding> {
+    fn compare(&self, tree: &[(u32, TablePartition, bool)]) -> Vec<Finding> {
         let (root, name) = (tree[0].0, &tree[0].1.name);
         let mut before: BTreeMap<_, _> = self.known.iter().filter(|it| it.1.root == root).collect();
         if before.remove(&root).is_none() {

@@ -1,8 +1,8 @@
 //! What the schemas of `tables = ["sales.*"]` contain.
 //!
 //! A change is captured if its table was in such a schema when it was written. That needs no state.
-//! The catalog is read only to report rows that are not sent: set-up judges one [`Survey`], and
-//! the [`Roster`] compares each with the one before.
+//! The catalog is read only to report rows that are not sent: set-up validates one
+//! [`SchemaInventory`], and the [`SchemaRoster`] compares each with the one before.
 
 mod roster;
 mod routes;
@@ -10,19 +10,19 @@ mod routes;
 mod tests;
 
 use super::setup::{WAL_END, few, read_all};
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;
 
-pub(crate) use roster::{MAX_TABLES, Roster};
+pub(crate) use roster::{MAX_TABLES, SchemaRoster};
 pub(crate) use routes::SchemaRoutes;
 
 /// The settings that a survey depends on.
 #[derive(Clone, Copy)]
-pub(crate) struct Selection<'a> {
+pub(crate) struct SchemaSelection<'a> {
     pub tables: &'a Tables,
     pub decoder: Decoder,
     pub publication: &'a str,
@@ -30,7 +30,7 @@ pub(crate) struct Selection<'a> {
 
 /// The configured schemas and their tables at one moment.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub(crate) struct SchemaInventory {
     pub schemas: Vec<Schema>,
     pub tables: Vec<Surveyed>,
     pub wal_end: Lsn,
@@ -86,7 +86,7 @@ pub(crate) fn selects(entries: &[TableName], namespace: &str, class: &str) -> St
     )
 }
 
-impl Selection<'_> {
+impl SchemaSelection<'_> {
     /// Two statements, which also describe the tables with these OIDs wherever they are. `None` if
     /// no schema is configured. pg_depend leads to a publication's schemas on every version.
     pub fn sql(&self, oids: impl Iterator<Item = u32>) -> Option<String> {
@@ -142,23 +142,23 @@ impl Selection<'_> {
         ))
     }
 
-    /// Reads an answer that includes the one to [`Selection::sql`]; `None` if it does not.
-    pub fn read(&self, answer: &[Rows]) -> Result<Option<Survey>, Finding> {
+    /// Reads an answer that includes the one to [`SchemaSelection::sql`]; `None` if it does not.
+    pub fn read(&self, answer: &[Rows]) -> Result<Option<SchemaInventory>, Finding> {
         let is_ours = |rows: &[Rows]| rows[0].columns.first().is_some_and(|it| it == "pattern");
         let Some(ours) = answer.windows(2).find(|rows| is_ours(rows)) else { return Ok(None) };
-        let mut survey = Survey::default();
+        let mut inventory = SchemaInventory::default();
         for row in read_all("the schemas", &ours[..1], Ok)? {
-            survey.wal_end = row.parsed("wal_end")?;
-            survey.is_superuser = row.flag("is_superuser")?;
-            survey.names_partitions = row.value("names_partitions") == Some("t");
-            survey.schemas.push(Schema {
+            inventory.wal_end = row.parsed("wal_end")?;
+            inventory.is_superuser = row.flag("is_superuser")?;
+            inventory.names_partitions = row.value("names_partitions") == Some("t");
+            inventory.schemas.push(Schema {
                 name: row.text("pattern")?,
                 oid: row.optional("oid")?,
                 is_unpublished: row.value("is_unpublished") == Some("t"),
             });
         }
         let has_roots = self.decoder == Decoder::PgOutput;
-        survey.tables = read_all("the tables of the schemas", &ours[1..], |row| {
+        inventory.tables = read_all("the tables of the schemas", &ours[1..], |row| {
             let is = |flag| row.value(flag) == Some("t");
             let name = row.table("schema", "name")?;
             let is_inside = self.tables.has_schema(&name.schema);
@@ -181,14 +181,15 @@ impl Selection<'_> {
                 is_partition: is("is_below"),
             })
         })?;
-        Ok(Some(survey))
+        Ok(Some(inventory))
     }
 }
 
-impl Survey {
+impl SchemaInventory {
     /// The schema that now has the captured tables of a missing one, as after a rename.
     pub fn successor(&self, missing: &str, known: &[KnownTable]) -> Option<&str> {
-        let had = known.iter().filter(|it| it.custody == Custody::Captured && it.schema == missing);
+        let had =
+            known.iter().filter(|it| it.custody == CaptureStatus::Captured && it.schema == missing);
         let mut outside = self.tables.iter().filter(|table| table.coverage == Coverage::Outside);
         Some(&outside.find(|table| had.clone().any(|it| it.oid == table.oid))?.name.schema)
     }

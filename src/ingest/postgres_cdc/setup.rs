@@ -17,16 +17,15 @@ pub(crate) mod failover;
 pub(crate) mod fixes;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod fixture;
-mod judge;
 mod moves;
 mod names;
 mod resume;
 mod sql;
-mod state;
 mod step;
 #[cfg(test)]
 mod tests;
 mod trouble;
+mod validate;
 mod watch;
 
 use std::sync::Arc;
@@ -36,7 +35,7 @@ use super::columns::guard::TableColumns;
 use super::columns::history::ColumnHistory;
 use super::lineage;
 use super::position::{Timelines, config_hash};
-use super::schemas::{Selection, Survey};
+use super::schemas::{SchemaInventory, SchemaSelection};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
@@ -53,13 +52,11 @@ use crate::statefile::guarded::GuardedTable;
 use crate::config::ColumnRules;
 use column_rules::ColumnCheck;
 use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
-use sql::Which;
-use state::State;
+use sql::QueriedTables;
 
 pub use crate::ingest::postgres::errors::of_passing_login;
 pub use crate::ingest::postgres::finding::{Finding, Level, Refusal};
 pub(super) use facts::read_all;
-pub(super) use judge::few;
 pub(crate) use moves::RowMoves;
 pub use names::{Missed, Names};
 pub use resume::{Gap, Saved};
@@ -68,6 +65,7 @@ pub(super) use sql::{LOCK_TIMEOUT, WAL_END};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub(crate) use trouble::of_encoding_error;
 pub use trouble::{Poison, StreamFailure, of_notice, of_stream_error};
+pub(super) use validate::few;
 pub use watch::Watch;
 
 /// The set-up state machine.
@@ -78,14 +76,14 @@ pub struct Setup {
     is_imported: bool,
     needs_types: bool,
     lease: Option<Duration>,
-    state: State,
+    state: SetupState,
     server: Option<Server>,
     identity: Option<Identity>,
     timelines: Timelines,
     slot: Option<Slot>,
     publications: Vec<Publication>,
     published: Vec<Published>,
-    survey: Survey,
+    inventory: SchemaInventory,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
@@ -95,7 +93,7 @@ pub struct Setup {
     looks: u32,
 }
 
-type Answer = Result<Vec<Rows>, ServerError>;
+type SetupAnswer = Result<Vec<Rows>, ServerError>;
 
 impl Setup {
     /// Creates the state machine. Start it with [`Setup::begin`].
@@ -106,14 +104,14 @@ impl Setup {
             is_imported: false,
             needs_types: false,
             lease: None,
-            state: State::Server,
+            state: SetupState::Server,
             server: None,
             identity: None,
             timelines: Timelines::only(0),
             slot: None,
             publications: Vec::new(),
             published: Vec::new(),
-            survey: Survey::default(),
+            inventory: SchemaInventory::default(),
             tables: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
@@ -124,7 +122,7 @@ impl Setup {
         }
     }
 
-    /// Also judges whether rows can move, and whether their old values are known.
+    /// Also checks whether rows can move, and whether their old values are known.
     pub(crate) fn with_moves(self, moves: Option<RowMoves>) -> Setup {
         Setup { moves, ..self }
     }
@@ -168,22 +166,22 @@ impl Setup {
 
     /// The first query.
     pub fn begin(&mut self) -> Step {
-        self.ask(State::Server)
+        self.ask(SetupState::Server)
     }
 
     /// Handles a query's result from the session `from`.
-    pub fn answer(&mut self, from: Session, answer: Answer) -> Step {
+    pub fn answer(&mut self, from: Session, answer: SetupAnswer) -> Step {
         let result = match (self.state, from) {
-            (State::Blockers, Session::Query) => return self.blockers(answer),
-            (State::Abort, Session::Query) => {
+            (SetupState::Blockers, Session::Query) => return self.blockers(answer),
+            (SetupState::Abort, Session::Query) => {
                 return self.refuse(blockers::given_up(&self.options.slot));
             }
             // The slot's creation ended while its blockers were being queried.
-            (State::Blockers, Session::Replication) => {
-                self.state = State::CreateSlot;
+            (SetupState::Blockers, Session::Replication) => {
+                self.state = SetupState::CreateSlot;
                 self.take(answer)
             }
-            (State::Abort, Session::Replication) => return self.pending(),
+            (SetupState::Abort, Session::Replication) => return self.pending(),
             _ => self.take(answer),
         };
         result.unwrap_or_else(|finding| self.refuse(finding))
@@ -191,50 +189,52 @@ impl Setup {
 
     /// The wait is over.
     pub fn waited(&mut self) -> Step {
-        self.ask(State::Slot)
+        self.ask(SetupState::Slot)
     }
 
     /// Handles the timeout of a query.
     pub fn overdue(&mut self) -> Step {
-        if self.state != State::CreateSlot {
+        if self.state != SetupState::CreateSlot {
             return self.pending();
         }
         self.looks += 1;
-        self.ask(State::Blockers)
+        self.ask(SetupState::Blockers)
     }
 
-    fn take(&mut self, answer: Answer) -> Result<Step, Finding> {
+    fn take(&mut self, answer: SetupAnswer) -> Result<Step, Finding> {
         let rows = match answer {
             Ok(rows) => rows,
-            Err(error) if self.state == State::History => return self.no_history(&error),
-            Err(it) if self.state == State::Settings && money::is_unusable_locale(&it) => vec![],
+            Err(error) if self.state == SetupState::History => return self.no_history(&error),
+            Err(it) if self.state == SetupState::Settings && money::is_unusable_locale(&it) => {
+                vec![]
+            }
             Err(error) => return Err(Finding::of_error(self.state.doing(), &error)),
         };
         match self.state {
-            State::Server => self.on_server(&rows),
-            State::Settings => Ok(self.ask(State::Identify)),
-            State::Identify => self.on_identity(&rows),
-            State::History => self.on_history(&rows),
-            State::Slot => self.on_slot(&rows),
-            State::Publications => self.on_publications(&rows),
-            State::Published => self.on_published(&rows),
-            State::Schemas => self.on_schemas(&rows),
-            State::Tables => self.on_tables(&rows),
-            State::Columns => self.on_columns(&rows),
-            State::CreatePublication => self.slot_step(),
-            State::CreateSlot => self.on_slot_created(&rows),
-            State::EnableFailover => self.finish(),
-            State::Blockers | State::Abort | State::Done => Ok(self.pending()),
+            SetupState::Server => self.on_server(&rows),
+            SetupState::Settings => Ok(self.ask(SetupState::Identify)),
+            SetupState::Identify => self.on_identity(&rows),
+            SetupState::History => self.on_history(&rows),
+            SetupState::Slot => self.on_slot(&rows),
+            SetupState::Publications => self.on_publications(&rows),
+            SetupState::Published => self.on_published(&rows),
+            SetupState::Schemas => self.on_schemas(&rows),
+            SetupState::Tables => self.on_tables(&rows),
+            SetupState::Columns => self.on_columns(&rows),
+            SetupState::CreatePublication => self.slot_step(),
+            SetupState::CreateSlot => self.on_slot_created(&rows),
+            SetupState::EnableFailover => self.finish(),
+            SetupState::Blockers | SetupState::Abort | SetupState::Done => Ok(self.pending()),
         }
     }
 
     fn on_server(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         let server = Server::read(rows)?;
-        let found = judge::server(&server, &self.options);
+        let found = validate::server(&server, &self.options);
         let is_set = self.options.check || sql::settings(&server, self.lease).is_empty();
         self.server = Some(server);
         self.note(found)?;
-        Ok(self.ask(if is_set { State::Identify } else { State::Settings }))
+        Ok(self.ask(if is_set { SetupState::Identify } else { SetupState::Settings }))
     }
 
     fn on_identity(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
@@ -243,7 +243,7 @@ impl Setup {
         self.identity = Some(identity);
         match self.timelines.current() {
             1 => self.compare(),
-            _ => Ok(self.ask(State::History)),
+            _ => Ok(self.ask(SetupState::History)),
         }
     }
 
@@ -285,15 +285,15 @@ impl Setup {
             self.gap = gap.flatten();
             self.note(finding)?;
         }
-        Ok(self.ask(State::Slot))
+        Ok(self.ask(SetupState::Slot))
     }
 
     fn on_slot(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.slot = Slot::read(rows)?;
-        let Some(server) = &self.server else { return Ok(self.ask(State::Server)) };
+        let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
         let mut found = match &self.slot {
-            Some(slot) => judge::slot(slot, server, &self.options),
-            None => judge::new_slot(server, &self.options).into_iter().collect(),
+            Some(slot) => validate::slot(slot, server, &self.options),
+            None => validate::new_slot(server, &self.options).into_iter().collect(),
         };
         let wal_end = self.identity.as_ref().map_or(Lsn::INVALID, |identity| identity.wal_end);
         let known = self.gap.as_ref();
@@ -304,7 +304,7 @@ impl Setup {
         if self.is_imported && self.slot.is_none() && self.options.saved.is_none() {
             found.push(resume::imported_slot_missing(&self.options));
         }
-        let active = self.slot.as_ref().and_then(|slot| judge::active(slot, &self.options));
+        let active = self.slot.as_ref().and_then(|slot| validate::active(slot, &self.options));
         let limit = server.sender_timeout.unwrap_or(Duration::from_secs(60));
         let limit = limit.saturating_add(self.options.active_slack);
         self.note(found)?;
@@ -317,8 +317,8 @@ impl Setup {
             None => {}
         }
         match self.options.decoder {
-            Decoder::PgOutput => Ok(self.ask(State::Publications)),
-            Decoder::TestDecoding => Ok(self.ask(State::Tables)),
+            Decoder::PgOutput => Ok(self.ask(SetupState::Publications)),
+            Decoder::TestDecoding => Ok(self.ask(SetupState::Tables)),
         }
     }
 
@@ -336,48 +336,48 @@ impl Setup {
         self.publications = Publication::read(rows)?;
         match (self.publications.is_empty(), &self.server) {
             (true, Some(server)) if self.options.tables == Tables::All => {
-                self.note(judge::new_publication(self.identities(), server))?;
+                self.note(validate::new_publication(self.identities(), server))?;
                 self.finish()
             }
-            (true, _) => Ok(self.ask(State::Tables)),
-            (false, _) => Ok(self.ask(State::Published)),
+            (true, _) => Ok(self.ask(SetupState::Tables)),
+            (false, _) => Ok(self.ask(SetupState::Published)),
         }
     }
 
-    fn identities(&self) -> judge::Identities<'_> {
-        let Setup { tables, columns, publications, published, survey, options, .. } = self;
-        judge::Identities { tables, columns, publications, published, survey, options }
+    fn identities(&self) -> validate::Identities<'_> {
+        let Setup { tables, columns, publications, published, inventory, options, .. } = self;
+        validate::Identities { tables, columns, publications, published, inventory, options }
     }
 
     fn on_published(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.published = Published::read(rows)?;
-        Ok(self.ask(State::Tables))
+        Ok(self.ask(SetupState::Tables))
     }
 
     fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.tables = Table::read(rows)?;
-        if self.has_schemas() { Ok(self.ask(State::Schemas)) } else { self.judge_tables() }
+        if self.has_schemas() { Ok(self.ask(SetupState::Schemas)) } else { self.validate_tables() }
     }
 
     fn has_schemas(&self) -> bool {
         self.options.tables.schemas().next().is_some()
     }
 
-    fn selection(&self) -> Selection<'_> {
+    fn selection(&self) -> SchemaSelection<'_> {
         let SetupOptions { tables, decoder, publication, .. } = &self.options;
-        Selection { tables, decoder: *decoder, publication }
+        SchemaSelection { tables, decoder: *decoder, publication }
     }
 
     fn on_schemas(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
-        self.survey = self.selection().read(rows)?.unwrap_or_default();
-        self.judge_tables()
+        self.inventory = self.selection().read(rows)?.unwrap_or_default();
+        self.validate_tables()
     }
 
-    fn judge_tables(&mut self) -> Result<Step, Finding> {
-        let Some(server) = &self.server else { return Ok(self.ask(State::Server)) };
-        let found = judge::catalog(self.identities(), server, self.slot.as_ref());
+    fn validate_tables(&mut self) -> Result<Step, Finding> {
+        let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
+        let found = validate::catalog(self.identities(), server, self.slot.as_ref());
         self.note(found)?;
-        if self.needs_columns() { Ok(self.ask(State::Columns)) } else { self.make() }
+        if self.needs_columns() { Ok(self.ask(SetupState::Columns)) } else { self.make() }
     }
 
     /// Whether a check depends on the columns. A database may have very many, so they are queried
@@ -396,20 +396,20 @@ impl Setup {
     fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.columns = ColumnFact::read(rows)?;
         let mut check = std::mem::take(&mut self.column_check);
-        let found = check.judge(rows, self.identities());
+        let found = check.validate(rows, self.identities());
         self.column_check = check;
         self.note(found?)?;
         if let Some(server) = &self.server {
-            let mut found = judge::columns(self.identities(), server);
-            found.extend(judge::routing(self.identities()));
+            let mut found = validate::columns(self.identities(), server);
+            found.extend(validate::routing(self.identities()));
             found.extend(self.identities().conflicts());
             let deletes_old = self.moves.as_ref().is_some_and(RowMoves::deletes_old);
             found.extend(self.identities().repeated_events(deletes_old));
-            found.extend(judge::payload(&self.columns, &self.options));
-            found.extend(self.moves.iter().flat_map(|moves| moves.judge(self.identities())));
+            found.extend(validate::payload(&self.columns, &self.options));
+            found.extend(self.moves.iter().flat_map(|moves| moves.validate(self.identities())));
             self.note(found)?;
         }
-        if let Some(finding) = judge::text_only(&self.columns).filter(|_| self.options.binary) {
+        if let Some(finding) = validate::text_only(&self.columns).filter(|_| self.options.binary) {
             self.options.binary = false;
             self.findings.push(finding);
         }
@@ -419,7 +419,7 @@ impl Setup {
     /// Creates the missing objects, after all checks have passed.
     fn make(&mut self) -> Result<Step, Finding> {
         match self.identities().lacks_publication() && !self.options.check {
-            true => Ok(self.ask(State::CreatePublication)),
+            true => Ok(self.ask(SetupState::CreatePublication)),
             false => self.slot_step(),
         }
     }
@@ -427,9 +427,9 @@ impl Setup {
     fn slot_step(&mut self) -> Result<Step, Finding> {
         match &self.slot {
             _ if self.options.check => self.finish(),
-            None => Ok(self.ask(State::CreateSlot)),
+            None => Ok(self.ask(SetupState::CreateSlot)),
             Some(slot) if failover::must_enable(slot, &self.options) => {
-                Ok(self.ask(State::EnableFailover))
+                Ok(self.ask(SetupState::EnableFailover))
             }
             Some(_) => self.finish(),
         }
@@ -437,12 +437,12 @@ impl Setup {
 
     fn on_slot_created(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         let created = SlotCreated::read(rows).map_err(unexpected_answer)?;
-        self.state = State::Done;
+        self.state = SetupState::Done;
         self.done(created.consistent_point, Some(created.consistent_point))
     }
 
     fn finish(&mut self) -> Result<Step, Finding> {
-        self.state = State::Done;
+        self.state = SetupState::Done;
         if self.options.check {
             return Ok(Step::Checked(std::mem::take(&mut self.findings)));
         }
@@ -459,7 +459,7 @@ impl Setup {
 
     fn done(&mut self, start_at: Lsn, consistent_point: Option<Lsn>) -> Result<Step, Finding> {
         let (Some(server), Some(identity)) = (&self.server, &self.identity) else {
-            return Ok(self.ask(State::Server));
+            return Ok(self.ask(SetupState::Server));
         };
         let mut gap = self.gap.take();
         if let (Some(gap), Some(point)) = (&mut gap, consistent_point) {
@@ -497,61 +497,65 @@ impl Setup {
     }
 
     /// Handles the list of transactions that block the new slot.
-    fn blockers(&mut self, answer: Answer) -> Step {
+    fn blockers(&mut self, answer: SetupAnswer) -> Step {
         if self.looks >= self.options.create_looks {
-            return self.ask(State::Abort);
+            return self.ask(SetupState::Abort);
         }
-        self.state = State::CreateSlot;
+        self.state = SetupState::CreateSlot;
         Step::Pending { why: blockers::finding(&self.options.slot, &answer).to_string() }
     }
 
-    fn ask(&mut self, state: State) -> Step {
+    fn ask(&mut self, state: SetupState) -> Step {
         self.state = state;
         let (on, within) = match state {
-            State::Settings | State::Identify | State::History => (Session::Replication, None),
-            State::EnableFailover => (Session::Replication, None),
-            State::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
+            SetupState::Settings | SetupState::Identify | SetupState::History => {
+                (Session::Replication, None)
+            }
+            SetupState::EnableFailover => (Session::Replication, None),
+            SetupState::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
             _ => (Session::Query, None),
         };
         Step::Ask(QueryRequest { on, sql: self.sql(state), within })
     }
 
-    fn sql(&self, state: State) -> String {
+    fn sql(&self, state: SetupState) -> String {
         let version = self.server.as_ref().map_or(0, |server| server.version);
         let options = &self.options;
         let publications = [options.publication.clone()];
         let which = match (&options.tables, options.decoder) {
-            (Tables::List(tables), by) if self.has_schemas() => Which::Schemas(tables, by),
-            (Tables::List(tables), _) => Which::Named(tables),
-            (Tables::All, Decoder::PgOutput) => Which::Published(&publications),
-            (Tables::All, Decoder::TestDecoding) => Which::Every,
+            (Tables::List(tables), by) if self.has_schemas() => QueriedTables::Schemas(tables, by),
+            (Tables::List(tables), _) => QueriedTables::Named(tables),
+            (Tables::All, Decoder::PgOutput) => QueriedTables::Published(&publications),
+            (Tables::All, Decoder::TestDecoding) => QueriedTables::Every,
         };
         match state {
-            State::Server | State::Done => sql::SERVER.to_owned(),
-            State::Settings => self.server.iter().map(|it| sql::settings(it, self.lease)).collect(),
-            State::Identify => identify_system().to_owned(),
-            State::History => timeline_history_sql(self.timelines.current()),
-            State::Slot => sql::slot(&options.slot, version),
-            State::Publications => sql::publications(&publications),
-            State::Published => sql::published(&publications, version),
-            State::Schemas => {
+            SetupState::Server | SetupState::Done => sql::SERVER.to_owned(),
+            SetupState::Settings => {
+                self.server.iter().map(|it| sql::settings(it, self.lease)).collect()
+            }
+            SetupState::Identify => identify_system().to_owned(),
+            SetupState::History => timeline_history_sql(self.timelines.current()),
+            SetupState::Slot => sql::slot(&options.slot, version),
+            SetupState::Publications => sql::publications(&publications),
+            SetupState::Published => sql::published(&publications, version),
+            SetupState::Schemas => {
                 let known = lineage::by_schema(&options.known, &options.tables);
                 self.selection().sql(known).unwrap_or_default()
             }
-            State::Tables => sql::tables(which),
-            State::Columns => self.column_check.sql(which),
-            State::CreatePublication => {
+            SetupState::Tables => sql::tables(which),
+            SetupState::Columns => self.column_check.sql(which),
+            SetupState::CreatePublication => {
                 let Tables::List(tables) = &options.tables else { return String::new() };
-                let via_root = judge::via_root(&self.tables);
+                let via_root = validate::via_root(&self.tables);
                 sql::create_publication(&options.publication, tables, options.operations, via_root)
             }
-            State::CreateSlot => {
+            SetupState::CreateSlot => {
                 let slot = SlotOptions { failover: options.failover, ..SlotOptions::default() };
                 create_slot_sql(&options.slot, options.decoder.as_str(), slot, version)
             }
-            State::EnableFailover => enable_failover_sql(&options.slot),
-            State::Blockers => sql::BLOCKERS.to_owned(),
-            State::Abort => sql::abort_creation(&options.slot),
+            SetupState::EnableFailover => enable_failover_sql(&options.slot),
+            SetupState::Blockers => sql::BLOCKERS.to_owned(),
+            SetupState::Abort => sql::abort_creation(&options.slot),
         }
     }
 
@@ -570,7 +574,7 @@ impl Setup {
     }
 
     fn refuse(&mut self, mut finding: Finding) -> Step {
-        self.state = State::Done;
+        self.state = SetupState::Done;
         if self.server.as_ref().is_some_and(|server| server.standby) {
             finding = finding.of_standby();
         }
@@ -589,4 +593,46 @@ impl Setup {
 fn unexpected_answer(error: PgWireError) -> Finding {
     let fix = "connect directly to Postgres, not through a connection pooler";
     Finding::refusal("unexpected_answer", error.to_string(), "", fix)
+}
+
+/// The states of set-up, each named after the query that it waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SetupState {
+    Server,
+    Settings,
+    Identify,
+    History,
+    Slot,
+    Publications,
+    Published,
+    Schemas,
+    Tables,
+    Columns,
+    CreatePublication,
+    CreateSlot,
+    EnableFailover,
+    /// The slot is being created, and the other session queries the transactions that block it.
+    Blockers,
+    /// The creation of the slot is being aborted.
+    Abort,
+    Done,
+}
+
+impl SetupState {
+    /// What set-up is doing, for status and errors.
+    pub fn doing(self) -> &'static str {
+        match self {
+            SetupState::Server => "querying the server",
+            SetupState::Settings => "setting the session up",
+            SetupState::Identify => "IDENTIFY_SYSTEM",
+            SetupState::History => "TIMELINE_HISTORY",
+            SetupState::Slot => "querying the slot",
+            SetupState::Publications | SetupState::Published => "querying the publication",
+            SetupState::Schemas | SetupState::Tables | SetupState::Columns => "querying the tables",
+            SetupState::CreatePublication => "creating the publication",
+            SetupState::CreateSlot => "creating the slot",
+            SetupState::EnableFailover => "enabling failover on the slot",
+            SetupState::Blockers | SetupState::Abort | SetupState::Done => "set-up",
+        }
+    }
 }

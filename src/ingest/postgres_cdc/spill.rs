@@ -80,14 +80,14 @@ pub enum SpillError {
 /// All open transactions of a connection.
 #[derive(Debug)]
 pub struct Spool {
-    open: HashMap<u32, Open>,
+    open: HashMap<u32, SpooledTransaction>,
     /// The bytes of all in-memory tails.
     in_memory: usize,
     most_in_memory: usize,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct SpooledTransaction {
     chunks: u64,
     tail: Vec<u8>,
     subtransactions: Subtransactions,
@@ -177,7 +177,8 @@ impl Spool {
 
     /// Removes a committed transaction and returns its replay.
     pub fn take(&mut self, xid: u32) -> Replay {
-        let Open { chunks, tail, subtransactions } = self.open.remove(&xid).unwrap_or_default();
+        let SpooledTransaction { chunks, tail, subtransactions } =
+            self.open.remove(&xid).unwrap_or_default();
         self.in_memory -= tail.len();
         Replay { xid, chunks, next: 0, tail, subtransactions, window: Vec::new(), at: 0 }
     }

@@ -1,20 +1,21 @@
-//! From replication messages to rows: one pure machine per replication connection.
+//! Turns replication messages into rows. There is one state machine for each replication
+//! connection, and it does no I/O.
 //!
-//! Transactions arrive whole and in commit order. With `streaming = on` they may also arrive in
-//! blocks before the commit; those wait in the [`Spool`] and yield the same items at the commit.
-//! test_decoding reports the commit LSN only at the end, so its lines are spooled too.
+//! Transactions arrive whole and in commit order. With `streaming = on`, a large one may also
+//! arrive in blocks before its commit. Those blocks wait in the [`Spool`], and are replayed at the
+//! commit. test_decoding reports the commit LSN only at the end of a transaction, so its lines are
+//! spooled too.
 //!
-//! Messages out of protocol order are refused. Rows are numbered before any filter, and a repeated
-//! transaction yields nothing. Relation messages in a streamed block are spooled with its rows and
-//! take effect at the commit.
+//! A message out of protocol order is an error. Rows get their ordinal before any filter applies,
+//! and a transaction that was already delivered yields nothing. A Relation message in a streamed
+//! block is spooled with its rows, and takes effect at the commit.
 
 mod lines;
-mod logical;
-mod oversized;
 
-pub(crate) use self::logical::Place;
+use std::ops::Range;
+
 use super::StreamError;
-use super::filter::{Filter, Numbered};
+use super::filter::{Numbered, RowFilter};
 use super::lineage::Claims;
 use super::position::Position;
 use super::spill::{Replay, ReplayStep, Spool};
@@ -24,10 +25,10 @@ use crate::config::{Decoder, Operations, Tables};
 use crate::ingest::postgres::relation::{Domain, Relations};
 use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 use crate::ingest::{Mode, Source};
-use crate::pg_wire::Lsn;
-use crate::pg_wire::pgoutput::{self, Message, OldKind, RelationIds, Tuple};
+use crate::pg_wire::pgoutput::{self, LogicalHead, Message, OldKind, RelationIds, Tuple};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{self, Replication};
+use crate::pg_wire::{Lsn, test_decoding};
 pub use crate::status::slot::StreamCounters;
 
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
@@ -42,16 +43,19 @@ pub struct StreamOptions {
     pub tables: Tables,
     /// The operations to capture.
     pub operations: Operations,
-    /// Column names in snake case.
+    /// Whether column names are converted to snake case.
     pub snake_case_columns: bool,
-    /// Values come in binary form.
+    /// Whether the server sends values in binary format.
     pub binary: bool,
-    /// [`super::position::config_hash`] of this connection.
+    /// The hash of the settings that decide how rows are numbered; see
+    /// [`super::position::config_hash`].
     pub config_hash: u64,
-    /// The table facts from set-up. test_decoding describes only the columns in a line, and
-    /// pgoutput does not mark the primary key under REPLICA IDENTITY FULL.
+    /// The table definitions that set-up read from the catalog. They are needed because
+    /// test_decoding describes only the columns in a line, and pgoutput does not mark the primary
+    /// key under REPLICA IDENTITY FULL.
     pub facts: Vec<TableFact>,
-    /// Bytes of open transactions that may stay in memory.
+    /// The bytes of uncommitted transactions that may stay in memory before they are spilled to
+    /// disk.
     pub spool_memory: usize,
 }
 
@@ -63,23 +67,23 @@ pub struct Stream {
     relations: Relations,
     spool: Spool,
     lines: Lines,
-    inside: Inside,
+    phase: StreamPhase,
     replay: Option<Replay>,
-    /// Tables of a TRUNCATE whose events are still to come, the next one last.
+    /// The tables of a TRUNCATE whose events have not been returned yet, in reverse order.
     truncated: Vec<u32>,
     counters: StreamCounters,
     commit_time_us: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Inside {
-    /// No transaction is half received.
-    Nothing,
+enum StreamPhase {
+    /// The stream is between transactions.
+    BetweenTransactions,
     /// A committed transaction is arriving or being replayed.
     Transaction(OpenTx),
-    /// A streamed block of an uncommitted transaction.
-    Piece { xid: u32 },
-    /// The lines of a transaction whose commit LSN is not known yet.
+    /// A streamed block of an uncommitted transaction is arriving.
+    StreamedBlock { xid: u32 },
+    /// test_decoding's lines are arriving for a transaction whose commit LSN is not known yet.
     Lines { xid: u32 },
 }
 
@@ -88,17 +92,18 @@ struct OpenTx {
     head: TxHead,
     end_lsn: Lsn,
     /// Whether the whole transaction was already delivered.
-    repeat: bool,
-    /// The number of rows and logical messages already delivered, less the messages met again.
-    done: u64,
-    /// Number of the next row.
+    is_delivered: bool,
+    /// How many more rows and logical messages to treat as delivered before a restart. It is
+    /// compared with `ordinal`, and decreases for each logical message that arrives again.
+    already_delivered: u64,
+    /// The ordinal of the next row in the transaction, counted from 0.
     ordinal: u64,
-    /// The logical messages with a listed prefix so far.
+    /// The number of logical messages with a configured prefix that the transaction has had so far.
     messages: u64,
 }
 
 impl Stream {
-    /// A connection that starts at `position`.
+    /// Creates the state for a connection that starts at `position`.
     pub fn new(options: StreamOptions, position: Position) -> Stream {
         let mut relations = Relations::new(options.tables.clone(), options.snake_case_columns);
         relations.restart(described(options.decoder, &options.facts));
@@ -108,7 +113,7 @@ impl Stream {
             lines: Lines::new(&options.facts),
             options,
             position,
-            inside: Inside::Nothing,
+            phase: StreamPhase::BetweenTransactions,
             replay: None,
             truncated: Vec::new(),
             counters: StreamCounters::default(),
@@ -135,63 +140,69 @@ impl Stream {
         self.options.config_hash = config_hash;
         self.options.binary = binary;
         self.position = position;
-        self.inside = Inside::Nothing;
+        self.phase = StreamPhase::BetweenTransactions;
         self.truncated.clear();
         files
     }
 
-    /// Sets the captured tables ([`super::lineage`]). Call it for each connection and when tables
-    /// are added.
+    /// Sets the tables that are known to be captured, so that renames are detected
+    /// ([`super::lineage`]). Call it for each connection, and when tables are added.
     pub fn remember(&mut self, known: &[KnownTable]) {
         let has_oids = self.options.decoder == Decoder::PgOutput;
         self.relations.owe(Claims::new(known, &self.options.facts, has_oids));
     }
 
-    /// The domains that set-up found, for each connection. test_decoding sends only their names.
+    /// Sets the domain types that set-up found, because test_decoding sends only their names. Call
+    /// it for each connection.
     pub(crate) fn learn_domains(&mut self, domains: &[Domain]) {
         self.relations.learn_domains(domains);
     }
 
-    /// The table of the latest Relation message, until the caller takes it.
+    /// The OID of the table in the latest Relation message, until the caller takes it.
     #[inline]
     pub(crate) fn described(&mut self) -> &mut Option<u32> {
         &mut self.relations.described
     }
 
-    /// The position just past the committed transaction that is half received.
-    pub(crate) fn behind_open(&self) -> Option<Lsn> {
-        let Inside::Transaction(tx) = &self.inside else { return None };
+    /// An LSN just past the commit of the transaction that is partly received. Advancing the slot
+    /// to it skips exactly that transaction.
+    pub(crate) fn lsn_after_open_transaction(&self) -> Option<Lsn> {
+        let StreamPhase::Transaction(tx) = &self.phase else { return None };
         let is_start_of_commit = self.options.decoder == Decoder::PgOutput;
         Some(Lsn(tx.head.final_lsn.0.saturating_add(u64::from(is_start_of_commit))))
     }
 
-    /// Whether no transaction is half received: see [`super::confirm::Confirm::keepalive`].
+    /// Whether the stream is between transactions, so that a keepalive may move the position; see
+    /// [`super::confirm::Confirm::keepalive`].
     pub fn is_between(&self) -> bool {
-        matches!(self.inside, Inside::Nothing) && !self.has_more()
+        matches!(self.phase, StreamPhase::BetweenTransactions) && !self.has_more()
     }
 
-    /// Whether [`Stream::more`] has an item before the next message.
+    /// Whether [`Stream::more`] has further items, which must be taken before the next message.
     #[inline]
     pub fn has_more(&self) -> bool {
         self.replay.is_some() || !self.truncated.is_empty()
     }
 
-    /// The counters, summed over all connections.
+    /// The stream's counters, summed over all of its connections.
     pub fn counters(&self) -> StreamCounters {
         self.counters
     }
 
-    /// The commit time of the last transaction, if it is committed; see [`TxHead::commit_time_us`].
+    /// The commit time of the latest transaction, or `None` if that one is uncommitted; see
+    /// [`TxHead::commit_time_us`].
     pub fn commit_time_us(&self) -> Option<i64> {
         self.commit_time_us
     }
 
-    /// Bytes of open transactions in memory, and their number.
+    /// The bytes of uncommitted transactions that are in memory, and the number of those
+    /// transactions.
     pub fn spooled(&self) -> (usize, usize) {
         (self.spool.in_memory(), self.spool.len())
     }
 
-    /// For the transaction being replayed: its bytes in memory, and those read but not consumed.
+    /// The bytes in memory of the transaction that is being replayed, and how many of them are not
+    /// decoded yet.
     pub fn returning(&self) -> (usize, usize) {
         self.replay.as_ref().map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
     }
@@ -201,11 +212,11 @@ impl Stream {
     #[inline(always)] // the row is made where it is used, and moved about in no enum
     pub fn inserted<'a>(&mut self, body: &'a [u8]) -> Option<Row<'_, 'a>> {
         let has_more = self.has_more();
-        let Inside::Transaction(tx) = &mut self.inside else { return None };
+        let StreamPhase::Transaction(tx) = &mut self.phase else { return None };
         let (relation, new) = pgoutput::plain_insert(replication::change(body)?)?;
         let relation = self.relations.get(relation)?;
         let is_wanted = self.options.operations.insert && relation.captured;
-        let is_done = tx.repeat || tx.ordinal < tx.done;
+        let is_done = tx.is_delivered || tx.ordinal < tx.already_delivered;
         if has_more || !is_wanted || is_done || new.len() != relation.columns.len() {
             return None;
         }
@@ -214,7 +225,8 @@ impl Stream {
         Some(Row { relation, op: Op::Insert, new: Some(new), old: None, tx: tx.head, ordinal })
     }
 
-    /// One CopyData message of the server. Then [`Stream::more`] while [`Stream::has_more`].
+    /// Decodes one CopyData message of the server. Afterwards, call [`Stream::more`] as long as
+    /// [`Stream::has_more`] is true.
     #[inline(never)]
     pub fn message<'a>(&mut self, body: &'a [u8]) -> Result<Item<'_, 'a>, StreamError> {
         match replication::parse(body)? {
@@ -222,23 +234,24 @@ impl Stream {
                 Ok(Item::Keepalive { wal_end, reply_requested })
             }
             Replication::Data { .. } if self.has_more() => {
-                Err(self.misplaced("a message", "the rest of the previous message"))
+                Err(self.out_of_order("a message", "the rest of the previous message"))
             }
             Replication::Data { start, data, .. } => match self.options.decoder {
-                Decoder::PgOutput => self.pgoutput(start, data),
-                Decoder::TestDecoding => self.line(start, data),
+                Decoder::PgOutput => self.decode_pgoutput(start, data),
+                Decoder::TestDecoding => self.decode_line(start, data),
             },
         }
     }
 
-    /// A query that must be answered before [`Stream::more`], which would otherwise return
-    /// rolled-back rows.
+    /// The query that finds the rolled-back subtransactions of the transaction being replayed, if
+    /// it is needed. Pass its result to [`Stream::answer`] before calling [`Stream::more`], which
+    /// would otherwise return rolled-back rows.
     pub fn question(&self) -> Option<String> {
-        let Inside::Transaction(tx) = &self.inside else { return None };
+        let StreamPhase::Transaction(tx) = &self.phase else { return None };
         self.replay.as_ref()?.question(tx.head.final_lsn)
     }
 
-    /// The answer to [`Stream::question`].
+    /// Takes the result of the query from [`Stream::question`].
     pub fn answer(&mut self, answer: &[Rows]) -> Result<(), StreamError> {
         let Some(replay) = &mut self.replay else { return Ok(()) };
         let xid = replay.xid();
@@ -246,17 +259,18 @@ impl Stream {
         let aborted = answer.first().and_then(|rows| rows.rows.iter().map(subxid).collect());
         match aborted.filter(|aborted: &Vec<u32>| !aborted.contains(&xid)) {
             Some(aborted) => Ok(replay.answer(&aborted)?),
-            None => Err(self.misplaced(
+            None => Err(self.out_of_order(
                 "a list of aborted subtransactions",
                 "a list from the server that sends the stream",
             )),
         }
     }
 
-    /// The next item of a message that yields several; `None` after the last one.
+    /// The next item of a TRUNCATE of several tables, or of a replayed transaction. Returns `None`
+    /// after the last one.
     pub fn more(&mut self) -> Result<Option<Item<'_, '_>>, StreamError> {
         if let Some(relation) = self.truncated.pop() {
-            let number = self.number()?;
+            let number = self.next_ordinal()?;
             return self.row(number, relation, Op::Truncate, None, None).map(Some);
         }
         let Some(replay) = &mut self.replay else { return Ok(None) };
@@ -267,10 +281,10 @@ impl Stream {
         match step {
             ReplayStep::Read(read) => Ok(Some(Item::Spill(read))),
             ReplayStep::Message(range) => match self.options.decoder {
-                _ if replay.bytes().get(range.start) == Some(&oversized::MARK) => {
+                _ if replay.bytes().get(range.start) == Some(&OVERSIZED_MARK) => {
                     self.replayed_head(range).map(Some)
                 }
-                Decoder::PgOutput => self.replayed(range).map(Some),
+                Decoder::PgOutput => self.decode_replayed(range).map(Some),
                 Decoder::TestDecoding => self.replayed_line(range).map(Some),
             },
             ReplayStep::End if replay.has_file() => {
@@ -285,34 +299,39 @@ impl Stream {
         }
     }
 
-    /// The bytes that [`Spill::Read`] asked for.
+    /// Takes the bytes that a [`Spill::Read`] has read from a spill file.
     pub fn spilled(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
         match &mut self.replay {
             Some(replay) => Ok(replay.chunk(bytes)?),
-            None => Err(self.misplaced("a chunk of a spill file", "no transaction to replay")),
+            None => Err(self.out_of_order("a chunk of a spill file", "no transaction to replay")),
         }
     }
 
-    fn pgoutput<'a>(&mut self, start: Lsn, data: &'a [u8]) -> Result<Item<'_, 'a>, StreamError> {
-        if let Inside::Piece { xid } = self.inside {
-            return self.piece(start, xid, data);
+    fn decode_pgoutput<'a>(
+        &mut self,
+        start: Lsn,
+        data: &'a [u8],
+    ) -> Result<Item<'_, 'a>, StreamError> {
+        if let StreamPhase::StreamedBlock { xid } = self.phase {
+            return self.spool_streamed_message(start, xid, data);
         }
-        // A logical message is only counted, so its prefix need not be UTF-8.
+        // A logical message that arrives here is only counted. It is not decoded, because its
+        // prefix need not be UTF-8.
         if data.first() == Some(&b'M') {
             self.counters.logical_messages += 1;
             return Ok(Item::Nothing);
         }
         match decode(start, data, false)? {
             Message::Insert { relation, new, .. } => {
-                let number = self.number()?;
+                let number = self.next_ordinal()?;
                 self.row(number, relation, Op::Insert, Some(new), None)
             }
             Message::Update { relation, old, new, .. } => {
-                let number = self.number()?;
+                let number = self.next_ordinal()?;
                 self.row(number, relation, Op::Update, Some(new), old)
             }
             Message::Delete { relation, kind, old, .. } => {
-                let number = self.number()?;
+                let number = self.next_ordinal()?;
                 self.row(number, relation, Op::Delete, None, Some((kind, old)))
             }
             Message::Begin { final_lsn, commit_time, xid } => {
@@ -320,13 +339,17 @@ impl Stream {
                 self.begin(TxHead { xid, final_lsn, commit_time_us }, Lsn::INVALID)
             }
             Message::Commit { commit_lsn, end_lsn, .. } => self.commit_at(commit_lsn, end_lsn),
-            other => self.rare(start, other),
+            other => self.handle_rare_message(start, other),
         }
     }
 
     /// Handles the infrequent messages, which occur at most once per transaction or table.
     #[inline(never)]
-    fn rare<'a>(&mut self, start: Lsn, message: Message<'_>) -> Result<Item<'_, 'a>, StreamError> {
+    fn handle_rare_message<'a>(
+        &mut self,
+        start: Lsn,
+        message: Message<'_>,
+    ) -> Result<Item<'_, 'a>, StreamError> {
         match message {
             Message::Relation { relation, .. } => {
                 self.relations.learn(&relation, self.options.binary)?
@@ -337,9 +360,10 @@ impl Stream {
             }
             Message::Origin { .. } => {}
             Message::StreamStart { xid, .. } => {
-                self.between("a block of a streamed transaction")?;
+                self.expect_between_transactions("a block of a streamed transaction")?;
                 self.spool.begin(xid)?;
-                (self.inside, self.commit_time_us) = (Inside::Piece { xid }, None);
+                self.phase = StreamPhase::StreamedBlock { xid };
+                self.commit_time_us = None;
             }
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
                 let commit_time_us = commit_time.saturating_add(POSTGRES_EPOCH_US);
@@ -348,7 +372,7 @@ impl Stream {
                 self.replay = Some(self.spool.take(xid));
             }
             Message::StreamAbort { xid, subxid, .. } => {
-                self.between("the abort of a transaction")?;
+                self.expect_between_transactions("the abort of a transaction")?;
                 if let Some(drop) = self.spool.abort(xid, subxid)? {
                     return Ok(Item::Spill(drop));
                 }
@@ -360,14 +384,14 @@ impl Stream {
             | Message::StreamPrepare(prepared) => {
                 return Err(StreamError::TwoPhase { gid: prepared.gid.to_owned(), start });
             }
-            _ => return Err(self.misplaced("a message", "a message type that is valid here")),
+            _ => return Err(self.out_of_order("a message", "a message type that is valid here")),
         }
         Ok(Item::Nothing)
     }
 
     /// Spools a message between Stream Start and Stream Stop unchanged, to be decoded at the
     /// commit.
-    fn piece<'a>(
+    fn spool_streamed_message<'a>(
         &mut self,
         start: Lsn,
         xid: u32,
@@ -381,19 +405,19 @@ impl Stream {
             }
             Some(b'E') => {
                 decode(start, data, true)?;
-                self.inside = Inside::Nothing;
+                self.phase = StreamPhase::BetweenTransactions;
             }
             Some(b'M') => self.counters.logical_messages += 1,
-            Some(b'Y') => return self.rare(start, decode(start, data, true)?),
+            Some(b'Y') => return self.handle_rare_message(start, decode(start, data, true)?),
             Some(b'O') => {}
-            _ => return Err(self.misplaced("a message", "a change inside a streamed block")),
+            _ => return Err(self.out_of_order("a message", "a change inside a streamed block")),
         }
         Ok(Item::Nothing)
     }
 
-    /// Handles a spooled message.
-    fn replayed(&mut self, range: std::ops::Range<usize>) -> Result<Item<'_, '_>, StreamError> {
-        let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
+    /// Decodes a spooled pgoutput message during the replay of its transaction.
+    fn decode_replayed(&mut self, range: Range<usize>) -> Result<Item<'_, '_>, StreamError> {
+        let StreamPhase::Transaction(tx) = &mut self.phase else { return Ok(Item::Nothing) };
         let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
         let (xid, relation, op, new, old) = match decode(tx.head.final_lsn, data, true)? {
@@ -411,34 +435,34 @@ impl Stream {
                 }
                 return Ok(Item::Nothing);
             }
-            // This applies even in an aborted sub-transaction, because the server does not repeat
-            // an unchanged description.
+            // Apply a Relation message even from an aborted subtransaction, because the server does
+            // not send an unchanged description again.
             Message::Relation { relation, .. } => {
                 self.relations.learn(&relation, self.options.binary)?;
                 return Ok(Item::Nothing);
             }
-            _ => return Err(self.misplaced("a message", "a change inside a streamed block")),
+            _ => return Err(self.out_of_order("a message", "a change inside a streamed block")),
         };
         if xid.is_some_and(|xid| replay.is_aborted(xid)) {
             return Ok(Item::Nothing);
         }
         let number = tx.next(&mut self.counters);
-        let filter = Filter { options: &self.options, counters: &mut self.counters };
+        let filter = RowFilter { options: &self.options, counters: &mut self.counters };
         filter.row(&self.relations, number, relation, op, new, old)
     }
 
     fn begin<'a>(&mut self, head: TxHead, end_lsn: Lsn) -> Result<Item<'_, 'a>, StreamError> {
-        self.between("the begin of a transaction")?;
-        let repeat = match self.options.decoder {
+        self.expect_between_transactions("the begin of a transaction")?;
+        let is_delivered = match self.options.decoder {
             Decoder::PgOutput => self.position.is_repeat(head.final_lsn),
-            // Its final LSN is the end of the commit record.
+            // With test_decoding, the final LSN is the end of the commit record and not its start.
             Decoder::TestDecoding => head.final_lsn <= self.position.end_lsn,
         };
         self.commit_time_us = Some(head.commit_time_us);
         let hash = self.options.config_hash;
-        let done = self.position.rows_done(head.final_lsn, head.xid, hash);
-        let tx = OpenTx { head, end_lsn, repeat, done, ordinal: 0, messages: 0 };
-        self.inside = Inside::Transaction(tx);
+        let already_delivered = self.position.rows_done(head.final_lsn, head.xid, hash);
+        let tx = OpenTx { head, end_lsn, is_delivered, already_delivered, ordinal: 0, messages: 0 };
+        self.phase = StreamPhase::Transaction(tx);
         Ok(Item::Nothing)
     }
 
@@ -447,8 +471,8 @@ impl Stream {
         commit_lsn: Lsn,
         end_lsn: Lsn,
     ) -> Result<Item<'_, 'a>, StreamError> {
-        let Inside::Transaction(tx) = &mut self.inside else {
-            return Err(self.misplaced("the end of a transaction", "its begin"));
+        let StreamPhase::Transaction(tx) = &mut self.phase else {
+            return Err(self.out_of_order("the end of a transaction", "its begin"));
         };
         if tx.head.final_lsn != commit_lsn {
             let (begun, ended) = (tx.head.final_lsn, commit_lsn);
@@ -459,11 +483,11 @@ impl Stream {
     }
 
     fn commit<'a>(&mut self) -> Result<Item<'_, 'a>, StreamError> {
-        let Inside::Transaction(tx) = self.inside else {
-            return Err(self.misplaced("the end of a transaction", "its begin"));
+        let StreamPhase::Transaction(tx) = self.phase else {
+            return Err(self.out_of_order("the end of a transaction", "its begin"));
         };
-        self.inside = Inside::Nothing;
-        if tx.repeat {
+        self.phase = StreamPhase::BetweenTransactions;
+        if tx.is_delivered {
             self.counters.repeated_transactions += 1;
             return Ok(Item::Nothing);
         }
@@ -476,20 +500,21 @@ impl Stream {
     }
 
     fn truncate(&mut self, relations: RelationIds<'_>) -> Result<(), StreamError> {
-        if !matches!(self.inside, Inside::Transaction(_)) {
-            return Err(self.misplaced("a change", "the begin of its transaction"));
+        if !matches!(self.phase, StreamPhase::Transaction(_)) {
+            return Err(self.out_of_order("a change", "the begin of its transaction"));
         }
         self.truncated.extend(relations);
         self.truncated.reverse();
         Ok(())
     }
 
-    /// The number of the next row; `None` if that row was already delivered.
+    /// Assigns the next ordinal in the transaction. Returns `None` if the row with that ordinal was
+    /// already delivered.
     #[inline]
-    fn number(&mut self) -> Result<Option<Numbered>, StreamError> {
-        match &mut self.inside {
-            Inside::Transaction(tx) => Ok(tx.next(&mut self.counters)),
-            _ => Err(self.misplaced("a change", "the begin of its transaction")),
+    fn next_ordinal(&mut self) -> Result<Option<Numbered>, StreamError> {
+        match &mut self.phase {
+            StreamPhase::Transaction(tx) => Ok(tx.next(&mut self.counters)),
+            _ => Err(self.out_of_order("a change", "the begin of its transaction")),
         }
     }
 
@@ -502,24 +527,24 @@ impl Stream {
         new: Option<Tuple<'a>>,
         old: Option<(OldKind, Tuple<'a>)>,
     ) -> Result<Item<'_, 'a>, StreamError> {
-        let filter = Filter { options: &self.options, counters: &mut self.counters };
+        let filter = RowFilter { options: &self.options, counters: &mut self.counters };
         filter.row(&self.relations, number, relation, op, new, old)
     }
 
-    fn between(&self, seen: &'static str) -> Result<(), StreamError> {
-        match self.inside {
-            Inside::Nothing => Ok(()),
-            _ => Err(self.misplaced(seen, "the end of the transaction before it")),
+    fn expect_between_transactions(&self, seen: &'static str) -> Result<(), StreamError> {
+        match self.phase {
+            StreamPhase::BetweenTransactions => Ok(()),
+            _ => Err(self.out_of_order(seen, "the end of the transaction before it")),
         }
     }
 
     #[cold]
-    fn misplaced(&self, seen: &'static str, expected: &'static str) -> StreamError {
-        let during = match self.inside {
-            Inside::Nothing => "between transactions",
-            Inside::Transaction(_) => "inside a transaction",
-            Inside::Piece { .. } => "inside a block of a streamed transaction",
-            Inside::Lines { .. } => "inside a test_decoding transaction",
+    fn out_of_order(&self, seen: &'static str, expected: &'static str) -> StreamError {
+        let during = match self.phase {
+            StreamPhase::BetweenTransactions => "between transactions",
+            StreamPhase::Transaction(_) => "inside a transaction",
+            StreamPhase::StreamedBlock { .. } => "inside a block of a streamed transaction",
+            StreamPhase::Lines { .. } => "inside a test_decoding transaction",
         };
         StreamError::Misplaced { seen, during, expected }
     }
@@ -540,10 +565,10 @@ impl OpenTx {
     fn next(&mut self, counters: &mut StreamCounters) -> Option<Numbered> {
         let ordinal = self.ordinal;
         self.ordinal += 1;
-        if self.repeat {
+        if self.is_delivered {
             return None;
         }
-        if ordinal < self.done {
+        if ordinal < self.already_delivered {
             counters.repeated_rows += 1;
             return None;
         }
@@ -556,10 +581,159 @@ fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, Str
     pgoutput::decode(data, is_streamed).map_err(|error| StreamError::Decode { start, error })
 }
 
-/// The facts whose OIDs match the stream's relations. With test_decoding there are none, because
-/// its relation numbers are synthetic.
+/// The table definitions that can be matched to the stream's relations by OID. With test_decoding
+/// there are none, because its relation ids are made up by us.
 fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
     if decoder == Decoder::PgOutput { facts } else { &[] }
+}
+
+/// Where in the stream an undelivered logical message lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogicalPlace {
+    /// The message is in this transaction, after the row with this ordinal. `u64::MAX` means before
+    /// the first row.
+    After(TxHead, u64),
+    /// The message is not transactional, and lies between transactions.
+    Alone,
+}
+
+/// Gives a logical message its position in the stream, so that a restart neither loses nor repeats
+/// it.
+///
+/// A transactional message counts in the position like a row, but takes no row number, so the ids
+/// of rows do not depend on `message_prefixes`.
+///
+/// A non-transactional message carries the end of its WAL record, and the server skips it if the
+/// record *starts* below the start position. Its LSN is therefore a position like the end of a
+/// transaction: a restart there omits this message and sends the next.
+impl Stream {
+    /// Locates a logical message with a configured prefix, which is not passed to
+    /// [`Stream::message`]. Returns `None` if it was already delivered.
+    pub(crate) fn place(
+        &mut self,
+        head: &LogicalHead<'_>,
+    ) -> Result<Option<LogicalPlace>, StreamError> {
+        match (&mut self.phase, head.is_transactional) {
+            (StreamPhase::Transaction(tx), true) => {
+                tx.messages += 1;
+                if tx.ordinal < tx.already_delivered {
+                    tx.already_delivered -= 1;
+                    return Ok(None);
+                }
+                Ok((!tx.is_delivered)
+                    .then_some(LogicalPlace::After(tx.head, tx.ordinal.wrapping_sub(1))))
+            }
+            (StreamPhase::BetweenTransactions, false) if head.lsn <= self.position.end_lsn => {
+                Ok(None)
+            }
+            (StreamPhase::BetweenTransactions, false) => {
+                self.commit_time_us = None;
+                Ok(Some(LogicalPlace::Alone))
+            }
+            _ => Err(self.out_of_order("a logical message", "a message type that is valid here")),
+        }
+    }
+
+    /// Converts a row's ordinal into its index among both the rows and the logical messages of its
+    /// transaction, which is what a position counts.
+    pub(crate) fn index_with_messages(&self, head: TxHead, row: u64) -> Option<(TxHead, u64)> {
+        let messages = match self.phase {
+            StreamPhase::Transaction(tx) if tx.head == head => tx.messages,
+            _ => 0,
+        };
+        Some((head, (row.wrapping_add(1) + messages).checked_sub(1)?))
+    }
+}
+
+/// The byte that marks the head of an oversized change in the spool. No other spooled message
+/// starts with it.
+const OVERSIZED_MARK: u8 = b'!';
+
+/// Handles changes that are too large for an Iggy message. Only their head, the first bytes, is
+/// read. It names the table and the operation, which is enough to count and filter them like any
+/// row, and to refuse those that are captured.
+///
+/// The head of an uncommitted change waits in the spool, in the format `'!' size:4 head`.
+impl Stream {
+    /// Replaces [`Stream::message`] for a CopyData message of `size` bytes, of which only the
+    /// `head` was read.
+    pub fn skipped<'a>(&mut self, head: &[u8], size: u32) -> Result<Item<'_, 'a>, StreamError> {
+        let Replication::Data { start, data, .. } = replication::parse(head)? else {
+            return Err(self.not_a_change_error());
+        };
+        match (self.options.decoder, data.first(), self.phase) {
+            (Decoder::PgOutput, Some(b'M'), _) | (Decoder::TestDecoding, Some(b'm'), _) => {
+                self.counters.logical_messages += 1;
+                Ok(Item::Nothing)
+            }
+            (_, _, StreamPhase::StreamedBlock { xid } | StreamPhase::Lines { xid }) => {
+                if self.options.decoder == Decoder::PgOutput {
+                    self.spool.meet(xid, data);
+                }
+                let marked = [&[OVERSIZED_MARK][..], &size.to_le_bytes(), data].concat();
+                Ok(self.spool.append(xid, &marked)?.map_or(Item::Nothing, Item::Spill))
+            }
+            _ => self.handle_oversized_head(start, data, size),
+        }
+    }
+
+    /// Decodes the spooled head of an oversized change during the replay of its transaction.
+    fn replayed_head<'a>(&mut self, range: Range<usize>) -> Result<Item<'_, 'a>, StreamError> {
+        let marked = self.replay.as_ref().and_then(|replay| replay.bytes().get(range));
+        let marked = marked.unwrap_or_default().to_vec();
+        match (self.phase, marked.split_first_chunk::<5>()) {
+            (StreamPhase::Transaction(tx), Some(([_, size @ ..], head))) => {
+                self.handle_oversized_head(tx.head.final_lsn, head, u32::from_le_bytes(*size))
+            }
+            _ => Err(self.not_a_change_error()),
+        }
+    }
+
+    fn handle_oversized_head<'a>(
+        &mut self,
+        start: Lsn,
+        head: &[u8],
+        size: u32,
+    ) -> Result<Item<'_, 'a>, StreamError> {
+        let Some((relation, op)) = self.table_and_operation(start, head)? else {
+            return Ok(Item::Nothing);
+        };
+        let number = self.next_ordinal()?;
+        Ok(match self.row(number, relation, op, None, None)? {
+            Item::Row(row) => Item::TooLarge { row, size },
+            nothing => nothing,
+        })
+    }
+
+    /// The table's OID and the operation of an oversized change, or `None` if its subtransaction
+    /// was aborted.
+    fn table_and_operation(
+        &mut self,
+        start: Lsn,
+        head: &[u8],
+    ) -> Result<Option<(u32, Op)>, StreamError> {
+        if self.options.decoder == Decoder::TestDecoding {
+            let change = test_decoding::change_head(head);
+            let change = change.map_err(|error| StreamError::Line { start, error })?;
+            let known = self.lines.learn(&mut self.relations, &change, start)?;
+            return Ok(Some((known.oid, known.op)));
+        }
+        let op = match head.first() {
+            Some(b'I') => Op::Insert,
+            Some(b'U') => Op::Update,
+            Some(b'D') => Op::Delete,
+            _ => return Err(self.not_a_change_error()),
+        };
+        let replay = self.replay.as_ref();
+        let read = pgoutput::change_head(head, replay.is_some());
+        let (xid, relation) = read.map_err(|error| StreamError::Decode { start, error })?;
+        let is_aborted = replay.zip(xid).is_some_and(|(replay, xid)| replay.is_aborted(xid));
+        Ok((!is_aborted).then_some((relation, op)))
+    }
+
+    fn not_a_change_error(&self) -> StreamError {
+        self.out_of_order("a message too large to be read", "a changed row")
+    }
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub struct FactColumn {
 #[derive(Debug, Default)]
 pub struct Lines {
     /// Both maps are keyed by schema, NUL and table name.
-    tables: HashMap<String, Table>,
+    tables: HashMap<String, LineTable>,
     facts: HashMap<String, TableFact>,
     /// The key of the last table that was looked up.
     name: String,
@@ -56,7 +56,7 @@ pub struct Lines {
 }
 
 #[derive(Debug)]
-struct Table {
+struct LineTable {
     oid: u32,
     schema: String,
     name: String,
@@ -104,7 +104,7 @@ impl Lines {
             let current = relations.claim(oid, &schema, &name)?.table;
             self.facts.get(&table_key(&current.schema, &current.name))
         });
-        let table = Table {
+        let table = LineTable {
             oid,
             schema,
             name,
@@ -186,7 +186,7 @@ impl Lines {
     }
 }
 
-impl Table {
+impl LineTable {
     fn define(&self, relations: &mut Relations) -> Result<(), StreamError> {
         let columns = self.columns.iter().map(|column| ColumnDraft {
             name: &column.name,

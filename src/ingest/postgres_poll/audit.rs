@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::catalog::Layout;
-use super::key::Key;
-use super::progress::Progress;
-use super::scan::Scan;
+use super::catalog::PolledLayout;
+use super::key::CursorKey;
+use super::progress::TableProgress;
+use super::scan::HorizonScan;
 use super::sql::{self, Statement};
 use super::watermark::Watermark;
 use crate::config::{PollPlan, TableName};
@@ -24,7 +24,7 @@ const CROWDED_FOR: Duration = Duration::from_secs(5);
 
 /// The counts of one table.
 #[derive(Default)]
-pub(super) struct Audit {
+pub(super) struct RowCountAudit {
     missed: u64,
     missed_at: Option<Millis>,
     is_failing: bool,
@@ -34,14 +34,14 @@ pub(super) struct Audit {
     is_beyond: bool,
 }
 
-impl Audit {
+impl RowCountAudit {
     /// The count that is due. A journal that stays full may hold rows that were deleted or updated
     /// and that the cursor never passes, so then the rows beyond the cursor are counted.
     pub fn poll_count(
         &mut self,
         now: Now,
-        (plan, layout): (&PollPlan, &Layout),
-        (progress, watermark): (&mut Progress, &Watermark),
+        (plan, layout): (&PollPlan, &PolledLayout),
+        (progress, watermark): (&mut TableProgress, &Watermark),
         journal_limit: usize,
     ) -> Option<Statement> {
         let used = progress.journal_len();
@@ -69,7 +69,7 @@ impl Audit {
     pub fn handle_count(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        (table, cursor): (&TableName, &mut Cursor<Key>),
+        (table, cursor): (&TableName, &mut Cursor<CursorKey>),
         answer: Result<Vec<Rows>, ServerError>,
     ) -> bool {
         let was_failing = std::mem::replace(&mut self.is_failing, answer.is_err());
@@ -120,8 +120,8 @@ fn describe(table: &TableName, rows: u64) -> String {
 /// The condition of a table whose journal has been full for this long.
 pub(super) fn wait(
     plan: &PollPlan,
-    layout: &Layout,
-    scan: &Scan,
+    layout: &PolledLayout,
+    scan: &HorizonScan,
     waited: Duration,
 ) -> (Reason, String) {
     let (table, column) = (&layout.table, layout.tracking().name());

@@ -2,11 +2,11 @@
 //! and `tidegate check` run the same query and report the same findings.
 
 use super::columns::excluded_key;
-use super::key::Key;
-use super::progress::Identity;
+use super::key::CursorKey;
+use super::progress::TableIdentity;
 use super::settings;
 use super::sql::table_name;
-use super::tracking::{HELD_ROWS, Rule};
+use super::tracking::{HELD_ROWS, TrackingRule};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
@@ -89,9 +89,9 @@ pub(crate) fn query(plan: &PollPlan, table: &TableName) -> String {
 
 /// One row of the answer, read by the names in [`query`].
 #[derive(Clone, Debug)]
-pub(super) struct Column(pub Vec<(String, String)>);
+pub(super) struct CatalogColumn(pub Vec<(String, String)>);
 
-impl Column {
+impl CatalogColumn {
     /// `None` for NULL.
     pub fn get(&self, fact: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == fact).map(|(_, value)| value.as_str())
@@ -121,30 +121,34 @@ impl Column {
 
 /// A table that can be polled.
 #[derive(Clone, Debug)]
-pub(super) struct Layout {
+pub(super) struct PolledLayout {
     /// Where the table is.
     pub table: TableName,
     /// Its name in the plan, which is in `public` if the `search_path` has found it.
     pub listed: TableName,
-    pub identity: Identity,
-    pub columns: Vec<Column>,
+    pub identity: TableIdentity,
+    pub columns: Vec<CatalogColumn>,
     /// The tracking column, followed by the other columns of the primary key.
-    pub key: Vec<Column>,
+    pub key: Vec<CatalogColumn>,
     /// The names of the primary key's columns.
     pub primary_key: Vec<String>,
-    pub processed: Option<Column>,
+    pub processed: Option<CatalogColumn>,
     pub filter: ColumnFilter,
     /// No index rules out two rows with one key. A cursor would skip the second, and a commit
     /// would delete or mark it unsent, so each page looks for them.
     pub may_repeat_keys: bool,
     pub has_custom_query: bool,
-    pub rule: Rule,
+    pub rule: TrackingRule,
 }
 
-impl Layout {
+impl PolledLayout {
     /// Reads the answer to [`query`], or says why the table cannot be polled.
-    pub fn new(plan: &PollPlan, listed: &TableName, answer: &[Rows]) -> Result<Layout, Finding> {
-        let columns: Vec<Column> = answer.iter().flat_map(columns).collect();
+    pub fn new(
+        plan: &PollPlan,
+        listed: &TableName,
+        answer: &[Rows],
+    ) -> Result<PolledLayout, Finding> {
+        let columns: Vec<CatalogColumn> = answer.iter().flat_map(columns).collect();
         let Some(oid) = columns.first().and_then(|column| column.number("oid")) else {
             let found = match plan.searched_tables.contains(listed) {
                 true => format!("no schema of the role's search_path has {:?}", listed.name),
@@ -180,18 +184,19 @@ impl Layout {
         }
         let processed = plan.processed_column.as_ref().map(|name| find("processed_column", name));
         let others = primary_key.iter().filter(|column| column.name() != tracking.name());
-        let key: Vec<Column> = [&tracking].into_iter().chain(others).cloned().collect();
-        let names = |columns: &[Column]| columns.iter().map(|it| it.name().to_owned()).collect();
+        let key: Vec<CatalogColumn> = [&tracking].into_iter().chain(others).cloned().collect();
+        let names =
+            |columns: &[CatalogColumn]| columns.iter().map(|it| it.name().to_owned()).collect();
         let is_unique = key.iter().any(|column| column.is("is_unique"));
-        let mut layout = Layout {
+        let mut layout = PolledLayout {
             may_repeat_keys: plan.custom_query.is_some()
                 || tracking.is("has_children")
                 || plan.primary_key_column.is_some() && !is_unique,
             has_custom_query: plan.custom_query.is_some(),
-            rule: Rule::default(),
+            rule: TrackingRule::default(),
             table: table.clone(),
             listed: listed.clone(),
-            identity: Identity {
+            identity: TableIdentity {
                 system_id: tracking.text("system_id").parse().unwrap_or(0),
                 database: tracking.number("database").unwrap_or(0),
                 oid,
@@ -205,11 +210,11 @@ impl Layout {
             key,
             columns,
         };
-        layout.rule = Rule::new(plan, &layout, layout.late_commit_hole(plan).is_none());
+        layout.rule = TrackingRule::new(plan, &layout, layout.late_commit_hole(plan).is_none());
         layout.refusal(plan).or_else(|| excluded_key(&layout)).map_or(Ok(layout), Err)
     }
 
-    pub fn tracking(&self) -> &Column {
+    pub fn tracking(&self) -> &CatalogColumn {
         &self.key[0]
     }
 
@@ -226,7 +231,7 @@ impl Layout {
 
     /// The SELECT privilege that the role lacks, with its columns unless it lacks them all.
     fn missing_select(&self, plan: &PollPlan) -> Option<String> {
-        let is_read = |it: &&Column| {
+        let is_read = |it: &&CatalogColumn| {
             self.key.iter().chain(&self.processed).any(|own| own.name() == it.name())
                 || !self.has_custom_query && self.filter.sends(it.name())
         };
@@ -248,7 +253,7 @@ impl Layout {
 
     /// Whether `column` is left out because it is generated, as logical replication leaves it out.
     /// It is sent if the configuration names it or needs it.
-    pub fn leaves_out(&self, plan: &PollPlan, column: &Column) -> bool {
+    pub fn leaves_out(&self, plan: &PollPlan, column: &CatalogColumn) -> bool {
         let name = column.name();
         let is_needed = self.primary_key.iter().any(|it| it == name)
             || self.filter.names(name)
@@ -366,7 +371,7 @@ impl Layout {
             warn("key_not_unique", found, fix.into());
         }
         let generated = self.columns.iter().filter(|it| self.leaves_out(plan, it));
-        let generated: Vec<&str> = generated.map(Column::name).collect();
+        let generated: Vec<&str> = generated.map(CatalogColumn::name).collect();
         if !generated.is_empty() {
             let found = format!("the generated columns {generated:?} of {table} are not sent");
             warn("generated_columns", found, "to send them, name them in include_columns".into());
@@ -434,7 +439,7 @@ pub(crate) fn absent_routing_columns<'c>(
 }
 
 /// Describes rows that no cursor reaches.
-pub(super) fn null_keys(layout: &Layout) -> Finding {
+pub(super) fn null_keys(layout: &PolledLayout) -> Finding {
     let nullable = layout.key.iter().filter(|column| !column.is("attnotnull"));
     let names: Vec<String> = nullable.map(|column| format!("{:?}", column.name())).collect();
     let found =
@@ -444,27 +449,29 @@ pub(super) fn null_keys(layout: &Layout) -> Finding {
 }
 
 /// Describes rows that the source cannot tell apart.
-pub(super) fn repeated_key(layout: &Layout, key: &Key) -> Finding {
+pub(super) fn repeated_key(layout: &PolledLayout, key: &CursorKey) -> Finding {
     let (table, columns) = (&layout.table, &layout.identity.key_columns);
     let found = format!("several rows of {table} have {columns:?} = {:?}", key.texts());
     let fix = "name a unique primary_key_column, and make a custom_query return each row once";
     refusal("key_not_unique", found, "one row for each key", fix)
 }
 
-fn columns(answer: &Rows) -> impl Iterator<Item = Column> {
+fn columns(answer: &Rows) -> impl Iterator<Item = CatalogColumn> {
     answer.rows.iter().map(|row| {
         let facts = answer.columns.iter().zip(row);
-        Column(facts.filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect())
+        CatalogColumn(
+            facts.filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect(),
+        )
     })
 }
 
 /// The columns of the primary key in its order, or else a tracking column that is unique.
 fn primary_key(
     table: &TableName,
-    columns: &[Column],
-    tracking: &Column,
-) -> Result<Vec<Column>, Finding> {
-    let mut key: Vec<Column> =
+    columns: &[CatalogColumn],
+    tracking: &CatalogColumn,
+) -> Result<Vec<CatalogColumn>, Finding> {
+    let mut key: Vec<CatalogColumn> =
         columns.iter().filter(|column| column.get("key_position").is_some()).cloned().collect();
     key.sort_by_key(|column| column.number("key_position"));
     match key.len() {

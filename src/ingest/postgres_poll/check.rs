@@ -1,8 +1,8 @@
 //! The queries and findings of `tidegate check` for one polled table. They change nothing.
 
-use super::catalog::{self, Layout};
-use super::key::Key;
-use super::tracking::Limits;
+use super::catalog::{self, PolledLayout};
+use super::key::CursorKey;
+use super::tracking::HorizonLimits;
 use super::{probe, sql};
 use crate::config::{PollPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
@@ -13,7 +13,7 @@ use crate::time::UnixMicros;
 /// A table whose description was accepted.
 pub(crate) struct TableCheck<'p> {
     plan: &'p PollPlan,
-    layout: Layout,
+    layout: PolledLayout,
 }
 
 impl<'p> TableCheck<'p> {
@@ -24,14 +24,18 @@ impl<'p> TableCheck<'p> {
         answer: Result<Vec<Rows>, ServerError>,
     ) -> Result<TableCheck<'p>, Finding> {
         let rows = answer.map_err(|error| query_failed(table, &error))?;
-        Ok(TableCheck { plan, layout: Layout::new(plan, table, &rows)? })
+        Ok(TableCheck { plan, layout: PolledLayout::new(plan, table, &rows)? })
     }
 
     /// An extended query of a probe and a page of no rows, which the server has to accept.
     pub fn trial(&self) -> Vec<u8> {
-        let low = self.plan.initial_offset.as_deref().map(|offset| Key::of([offset]));
-        let mut statements =
-            probe::statements((self.plan, &self.layout), low.as_ref(), Limits::default(), None);
+        let low = self.plan.initial_offset.as_deref().map(|offset| CursorKey::of([offset]));
+        let mut statements = probe::statements(
+            (self.plan, &self.layout),
+            low.as_ref(),
+            HorizonLimits::default(),
+            None,
+        );
         statements.push(sql::page(
             self.plan,
             &self.layout,

@@ -2,19 +2,19 @@
 
 use std::slice;
 
-use super::catalog::Layout;
+use super::catalog::PolledLayout;
 use crate::config::{ColumnRules, PollPlan, TableName};
 use crate::ingest::postgres::columns::names::{self, Described};
 use crate::ingest::postgres::finding::Finding;
 
 /// Refuses an excluded column in the cursor, which status, the state file and the ids show.
-pub(super) fn excluded_key(layout: &Layout) -> Option<Finding> {
+pub(super) fn excluded_key(layout: &PolledLayout) -> Option<Finding> {
     let column = layout.key.iter().find(|column| !layout.filter.sends(column.name()))?;
     Some(names::reveals("the cursor", &layout.table, column.name()))
 }
 
 /// The numbers and names of a table's excluded columns, which the checkpoint holds.
-pub(super) fn excluded(layout: &Layout) -> Vec<(u32, String)> {
+pub(super) fn excluded(layout: &PolledLayout) -> Vec<(u32, String)> {
     let hidden = layout.columns.iter().filter(|it| !layout.filter.sends(it.name()));
     hidden.filter_map(|it| Some((it.number("attnum")?, it.name().to_owned()))).collect()
 }
@@ -24,7 +24,7 @@ pub(super) fn excluded(layout: &Layout) -> Vec<(u32, String)> {
 pub(super) fn renamed(
     rules: &ColumnRules,
     (former_name, excluded): (&TableName, &[(u32, String)]),
-    now: &Layout,
+    now: &PolledLayout,
 ) -> Option<Finding> {
     let has_own_list = rules.lists.iter().any(|list| list.is_for(&now.table));
     let former = rules.filter(slice::from_ref(if has_own_list { &now.table } else { former_name }));

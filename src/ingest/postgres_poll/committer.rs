@@ -2,9 +2,9 @@
 //!
 //! It has a session of its own, because the reading session stands still under back-pressure.
 
-use super::settings::Settings;
+use super::settings::SessionSettings;
 use super::sql;
-use super::table::Table;
+use super::table::PolledTableState;
 use crate::config::PollPlan;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnError, PgConnId, PgEvent};
@@ -13,11 +13,11 @@ use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 
 /// The index of a table and the journal offset that its statement covers.
-type Purpose = (usize, u64);
+type CommitStatement = (usize, u64);
 
 /// A commit in progress.
 #[derive(Default)]
-struct Round {
+struct CommitRound {
     next_table: usize,
     /// The first failure. The other tables are still committed.
     error: Option<String>,
@@ -25,8 +25,8 @@ struct Round {
 
 /// The commits of one source.
 pub(super) struct Committer {
-    session: Session<Purpose>,
-    round: Option<Round>,
+    session: Session<CommitStatement>,
+    round: Option<CommitRound>,
     /// The failure of the last commit, which is logged when it changes.
     failure: Option<String>,
 }
@@ -37,7 +37,7 @@ impl Committer {
     }
 
     pub fn begin(&mut self) {
-        self.round = Some(Round::default());
+        self.round = Some(CommitRound::default());
     }
 
     /// Drops the commit in progress, which the feed repeats.
@@ -51,8 +51,8 @@ impl Committer {
     pub fn advance(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        (plan, settings): (&PollPlan, &Settings),
-        tables: &[Table],
+        (plan, settings): (&PollPlan, &SessionSettings),
+        tables: &[PolledTableState],
         is_reading: bool,
     ) {
         let Some(round) = &mut self.round else { return };
@@ -97,7 +97,12 @@ impl Committer {
         cx.request(Action::Committed(failure.map_or(Ok(()), Err)));
     }
 
-    pub fn handle_event(&mut self, cx: &mut SourceCtx<'_>, tables: &mut [Table], event: PgEvent) {
+    pub fn handle_event(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        tables: &mut [PolledTableState],
+        event: PgEvent,
+    ) {
         match event {
             PgEvent::Down(cause) => {
                 self.session.handle_down();
@@ -115,7 +120,7 @@ impl Committer {
                         table.progress.trim(until);
                         cx.request(Action::Save);
                     }
-                    (Err(why), Some(Round { error: error @ None, .. })) => {
+                    (Err(why), Some(CommitRound { error: error @ None, .. })) => {
                         let name = &table.name;
                         *error = Some(format!("rows of {name} are not deleted or marked: {why}"));
                     }

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use twox_hash::XxHash3_128;
 
-use super::catalog::Layout;
-use super::key::{RowIds, texts};
+use super::catalog::PolledLayout;
+use super::key::{PolledRowIds, texts};
 use crate::config::{PollPlan, Tables};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::{BatchWriter, Message};
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::columns::labels::ColumnLabels;
 use crate::ingest::postgres::envelope::{
     Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
 };
@@ -42,13 +42,13 @@ pub(super) struct PageRow<'a> {
 }
 
 /// The encoder for one RowDescription.
-pub(super) struct RowEncoder {
+pub(super) struct PolledRowEncoder {
     pub description: Vec<u8>,
-    pub ids: RowIds,
+    pub ids: PolledRowIds,
     pub route: BoundRoute,
     relation: Relation,
     /// `None` if no column becomes a header or the id.
-    labels: Option<Labels>,
+    labels: Option<ColumnLabels>,
     envelope: Envelope,
     /// For each column after the key, whether it is part of the message.
     is_kept: Vec<bool>,
@@ -64,22 +64,22 @@ pub(super) struct RowEncoder {
     has_warned: bool,
 }
 
-impl RowEncoder {
+impl PolledRowEncoder {
     /// `skipped`: the leading columns, which hold the key.
     pub fn new(
         plan: &PollPlan,
-        layout: &Layout,
+        layout: &PolledLayout,
         batch: &mut BatchWriter<'_>,
         (description, skipped): (&[u8], usize),
-        ids: RowIds,
-    ) -> Result<RowEncoder, SourceError> {
+        ids: PolledRowIds,
+    ) -> Result<PolledRowEncoder, SourceError> {
         let fields = data_row::fields(description).map_err(protocol)?;
         let fields = fields.get(skipped..).unwrap_or_default();
         let (relation, is_kept) = relation(plan, layout, fields)?;
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let route = batch
-            .bind((&layout.listed.schema, &layout.listed.name), &columns)
+            .bind(&layout.listed.schema, &layout.listed.name, &columns)
             .map_err(|error| unroutable(&relation.schema, &relation.name, &error))?;
         // A RowDescription gives the type beneath a domain.
         let kept = fields.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
@@ -87,10 +87,10 @@ impl RowEncoder {
             route.with_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
         let mut names = plan.tables.iter().zip(&plan.written_tables);
         let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.listed);
-        Ok(RowEncoder {
+        Ok(PolledRowEncoder {
             description: description.to_vec(),
             ids,
-            labels: Some(Labels::new(&plan.columns, &relation)).filter(|it| !it.is_empty()),
+            labels: Some(ColumnLabels::new(&plan.columns, &relation)).filter(|it| !it.is_empty()),
             relation,
             route,
             envelope: Envelope::new(EnvelopeOptions {
@@ -133,7 +133,8 @@ impl RowEncoder {
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
         let (envelope, ids, is_ambiguous) = (&mut self.envelope, self.ids, self.is_ambiguous);
-        let message = RowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
+        let message =
+            PolledRowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
         let appended = match &self.labels {
             None => write(batch, &self.route, message, unread, deferred),
             Some(labels) => write_labelled(batch, &self.route, (message, labels), unread, deferred),
@@ -142,8 +143,8 @@ impl RowEncoder {
         appended.or_else(|declined| self.handle_declined(batch, key, declined).map(|()| false))
     }
 
-    /// Takes the values of a DataRow ahead of [`RowEncoder::append`], and returns the start of the
-    /// row, which has its key. Call [`RowEncoder::forget_values`] after the row.
+    /// Takes the values of a DataRow ahead of [`PolledRowEncoder::append`], and returns the start
+    /// of the row, which has its key. Call [`PolledRowEncoder::forget_values`] after the row.
     pub fn take_values(&mut self, body: &[u8]) -> Result<Vec<u8>, SourceError> {
         let mut values = Values::new(body.get(2..).unwrap_or_default());
         values.by_ref().take(self.skipped).for_each(drop);
@@ -217,7 +218,7 @@ impl RowEncoder {
 
 /// Appends a message, or refuses one whose `unread` size was too large to read.
 #[inline(always)]
-fn write<M: Message>(
+fn write<M: SourceMessage>(
     batch: &mut BatchWriter<'_>,
     route: &BoundRoute,
     message: M,
@@ -237,7 +238,7 @@ fn write<M: Message>(
 fn write_labelled(
     batch: &mut BatchWriter<'_>,
     route: &BoundRoute,
-    (message, labels): (RowMessage<'_>, &Labels),
+    (message, labels): (PolledRowMessage<'_>, &ColumnLabels),
     unread: Option<u32>,
     deferred: &BTreeSet<DestId>,
 ) -> Result<bool, Result<NoPayload, EnvelopeError>> {
@@ -254,7 +255,7 @@ pub(super) fn protocol(error: impl ToString) -> SourceError {
 /// a generated column is left out, unless the configuration needs it.
 fn relation(
     plan: &PollPlan,
-    layout: &Layout,
+    layout: &PolledLayout,
     fields: &[Field<'_>],
 ) -> Result<(Relation, Vec<bool>), SourceError> {
     let mut relations = Relations::new(Tables::All, plan.snake_case_columns);
@@ -291,17 +292,17 @@ fn describe(relation: &Relation, key: &[u8]) -> String {
     format!("row {:?} of {}", texts(key).collect::<Vec<_>>(), relation.table)
 }
 
-struct RowMessage<'r> {
+struct PolledRowMessage<'r> {
     row: &'r Row<'r, 'r>,
     envelope: &'r mut Envelope,
     id: u128,
     key: &'r [u8],
-    ids: RowIds,
+    ids: PolledRowIds,
     versioned: &'r [u8],
     is_ambiguous: bool,
 }
 
-impl Message for RowMessage<'_> {
+impl SourceMessage for PolledRowMessage<'_> {
     /// Why the row has no payload, or the error that stops the source.
     type Error = Result<NoPayload, EnvelopeError>;
 
@@ -313,14 +314,16 @@ impl Message for RowMessage<'_> {
     /// An update can keep the key and the tracking value, and restore earlier values. Its id then
     /// depends on what was sent before, so it may differ in a replay. Without `xmin` that update
     /// equals the earlier version, so such a row's position is valid for one reading only.
-    fn position(&mut self) -> Position {
+    fn position(&mut self) -> MessagePosition {
         let values = self.row.new.map_or(&[][..], |tuple| tuple.wire());
         let key = self.ids.id(self.versioned);
         if self.is_ambiguous {
             let read_at = self.row.tx.commit_time_us.cast_unsigned();
-            return Position::unstable(key ^ XxHash3_128::oneshot_with_seed(read_at, values));
+            return MessagePosition::unstable(
+                key ^ XxHash3_128::oneshot_with_seed(read_at, values),
+            );
         }
-        Position::stable(key ^ XxHash3_128::oneshot(values))
+        MessagePosition::stable(key ^ XxHash3_128::oneshot(values))
     }
 
     #[inline(always)]
@@ -346,7 +349,7 @@ impl Message for RowMessage<'_> {
     }
 }
 
-impl Columns for RowMessage<'_> {
+impl Columns for PolledRowMessage<'_> {
     #[inline]
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.row.text(index)
@@ -363,14 +366,22 @@ mod tests {
         let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
         relations.define(7, "public", "t", 0, drafts.into_iter()).unwrap();
         let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };
-        let (row, ids) = (row(relations.get(7).unwrap(), tx), RowIds::new("public", "t", 0));
+        let (row, ids) = (row(relations.get(7).unwrap(), tx), PolledRowIds::new("public", "t", 0));
         let form = crate::config::EnvelopePlan::Record;
         let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
         let mut envelope = Envelope::new(options);
         let [first, replayed, updated] = [(1, "k1"), (2, "k1"), (1, "k2")].map(|(id, text)| {
             let (envelope, versioned) = (&mut envelope, text.as_bytes());
-            RowMessage { row: &row, envelope, id, key: b"k", ids, versioned, is_ambiguous: false }
-                .position()
+            PolledRowMessage {
+                row: &row,
+                envelope,
+                id,
+                key: b"k",
+                ids,
+                versioned,
+                is_ambiguous: false,
+            }
+            .position()
         });
         assert!(first == replayed && first != updated);
     }

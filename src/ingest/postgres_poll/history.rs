@@ -4,16 +4,16 @@
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::key::Key;
+use super::key::CursorKey;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct History {
+pub(super) struct TableHistory {
     /// How often the table was started over. Message ids depend on it.
     pub resets: u64,
     /// The hash of the `initial_offset` that `start` was resolved from.
     resolved: Option<u64>,
     /// The value of `initial_offset`. A text such as `now` has another one each time it is read.
-    start: Option<Key>,
+    start: Option<CursorKey>,
     sequence: Option<Sequence>,
 }
 
@@ -43,7 +43,7 @@ impl Sequence {
     }
 }
 
-impl History {
+impl TableHistory {
     /// Whether this `initial_offset` still has to be resolved. Forgets the value of any other.
     pub fn needs_start(&mut self, initial_offset: Option<&str>) -> bool {
         let hash = initial_offset.map(hash);
@@ -53,7 +53,7 @@ impl History {
         self.resolved != hash
     }
 
-    pub fn set_start(&mut self, initial_offset: &str, value: Key) {
+    pub fn set_start(&mut self, initial_offset: &str, value: CursorKey) {
         (self.resolved, self.start) = (Some(hash(initial_offset)), Some(value));
     }
 
@@ -62,7 +62,7 @@ impl History {
     }
 
     /// Rows up to this value are not read.
-    pub fn start(&self) -> Option<&Key> {
+    pub fn start(&self) -> Option<&CursorKey> {
         self.start.as_ref()
     }
 
@@ -85,7 +85,7 @@ impl History {
         let is_below =
             |bound: Option<i64>| now.last.zip(bound).is_some_and(|(it, bound)| it < bound);
         let has_fallen = is_below(before.last) && (cursor.is_none() || is_below(cursor));
-        if is_truncated || has_fallen && is_below(self.start().and_then(Key::number)) {
+        if is_truncated || has_fallen && is_below(self.start().and_then(CursorKey::number)) {
             self.start = None;
         }
         is_truncated || has_fallen

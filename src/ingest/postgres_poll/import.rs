@@ -4,7 +4,7 @@
 //! rows are read again. A destructive source takes no offset: every row that is still there or
 //! unmarked is unsent, also below the offset.
 
-use super::key::{Key, MAX_KEY_BYTES};
+use super::key::{CursorKey, MAX_KEY_BYTES};
 use super::position_text;
 use super::progress::{FORMAT, SavedTable};
 use crate::config::{PollPlan, TableName};
@@ -25,7 +25,7 @@ pub(crate) fn import(plan: &PollPlan, bytes: &[u8]) -> Result<Checkpoint, String
             parts.push(format!("{table} has no offset"));
             continue;
         };
-        let floor = Key::imported(&offset);
+        let floor = CursorKey::imported(&offset);
         if floor.wire_len() > MAX_KEY_BYTES || offset.contains('\0') {
             return Err(format!(
                 "the offset of {table} has {} bytes, expected a key of at most {MAX_KEY_BYTES} \

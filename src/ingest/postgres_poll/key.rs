@@ -10,19 +10,19 @@ pub(super) const MAX_KEY_BYTES: usize = 2048;
 
 /// The tracking value, followed by the primary key. `initial_offset` is a tracking value alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Key(Vec<u8>);
+pub(super) struct CursorKey(Vec<u8>);
 
-impl Key {
-    pub fn of<'t>(texts: impl IntoIterator<Item = &'t str>) -> Key {
+impl CursorKey {
+    pub fn of<'t>(texts: impl IntoIterator<Item = &'t str>) -> CursorKey {
         let mut wire = Vec::new();
         texts.into_iter().for_each(|text| put_value(&mut wire, text.as_bytes()));
-        Key(wire)
+        CursorKey(wire)
     }
 
     /// A tracking value whose rows may be unsent. It is followed by NULL, which no row's key has.
-    pub fn imported(text: &str) -> Key {
-        let Key(wire) = Key::of([text]);
-        Key([&wire[..], &(-1_i32).to_be_bytes()].concat())
+    pub fn imported(text: &str) -> CursorKey {
+        let CursorKey(wire) = CursorKey::of([text]);
+        CursorKey([&wire[..], &(-1_i32).to_be_bytes()].concat())
     }
 
     pub fn is_imported(&self) -> bool {
@@ -31,8 +31,8 @@ impl Key {
 
     /// Overwrites `key` without allocating.
     #[inline]
-    pub fn set(key: &mut Option<Key>, wire: &[u8]) {
-        let Key(bytes) = key.get_or_insert_default();
+    pub fn set(key: &mut Option<CursorKey>, wire: &[u8]) {
+        let CursorKey(bytes) = key.get_or_insert_default();
         bytes.clear();
         bytes.extend_from_slice(wire);
     }
@@ -62,14 +62,16 @@ pub(super) fn texts(wire: &[u8]) -> impl Iterator<Item = String> {
 
 /// Gives the rows of one table their message ids. Frozen, because consumers deduplicate by them.
 #[derive(Clone, Copy)]
-pub(super) struct RowIds {
+pub(super) struct PolledRowIds {
     seed: u64,
 }
 
-impl RowIds {
+impl PolledRowIds {
     /// `resets`: how often the table was started over. A key may name another row after that.
-    pub fn new(schema: &str, table: &str, resets: u64) -> RowIds {
-        RowIds { seed: XxHash3_64::oneshot_with_seed(resets, &Key::of([schema, table]).0) }
+    pub fn new(schema: &str, table: &str, resets: u64) -> PolledRowIds {
+        PolledRowIds {
+            seed: XxHash3_64::oneshot_with_seed(resets, &CursorKey::of([schema, table]).0),
+        }
     }
 
     /// The id of a row's key, which a destructive source extends by the row's `xmin`. Never 0.

@@ -1,7 +1,7 @@
 //! `kind = "postgres_poll"`: reads tables page by page, in the order of a tracking column.
 //!
 //! The cursor follows the rule in [`super::cursor`]. Each pass begins with a [`probe`], for which
-//! [`tracking`] and the [`watermark`] say what is settled. A [`setback`] moves the cursor back.
+//! [`tracking`] and the [`watermark`] say what is settled. A [`rewind`] moves the cursor back.
 //!
 //! One session serves the tables in turn, one request at a time. A [`table`] decides its next
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
@@ -21,8 +21,8 @@ mod key;
 mod origin;
 mod probe;
 mod progress;
+mod rewind;
 mod scan;
-mod setback;
 pub(crate) mod settings;
 pub(crate) mod sql;
 mod stall;
@@ -40,9 +40,9 @@ use bytes::Buf;
 
 use self::committer::Committer;
 use self::progress::{FORMAT, MAX_JOURNAL_BYTES, SavedTable};
-use self::settings::Settings;
+use self::settings::SessionSettings;
 use self::stall::Stall;
-use self::table::{Request, Table};
+use self::table::{PolledTableState, TableRequest};
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::pg_io::{PgConnError, PgConnId, PgEvent};
 use super::pg_session::{READ_BYTES, ReadBuffer, Session};
@@ -71,7 +71,7 @@ const IDLE_SESSION: &str = "57P05";
 
 /// What a query of the reading session is for, with the index of its table.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum PollQuery {
     Settings,
     Describe(usize),
     Prepare(usize),
@@ -83,11 +83,11 @@ enum Purpose {
 /// The source.
 pub(crate) struct PostgresPoll {
     plan: Arc<PollPlan>,
-    tables: Vec<Table>,
+    tables: Vec<PolledTableState>,
     /// Positions of tables that are no longer listed, so that they resume when listed again.
     unlisted: Vec<SavedTable>,
-    session: Session<Purpose>,
-    settings: Settings,
+    session: Session<PollQuery>,
+    settings: SessionSettings,
     buffer: ReadBuffer,
     stall: Stall,
     committer: Committer,
@@ -114,9 +114,9 @@ impl PostgresPoll {
         let table = |name: &TableName| {
             let index = saved.iter().position(|table| table.name == name.to_string());
             let entry = index.map(|index| saved.remove(index)).unwrap_or_default();
-            Table::new(plan.clone(), name.clone(), entry)
+            PolledTableState::new(plan.clone(), name.clone(), entry)
         };
-        let tables: Vec<Table> = plan.tables.iter().map(table).collect();
+        let tables: Vec<PolledTableState> = plan.tables.iter().map(table).collect();
         saved.truncate(MAX_POLLED_TABLES.saturating_sub(tables.len()));
         // Without its journal a table only repeats rows, and leaves the room to the listed ones.
         for table in &mut saved {
@@ -129,7 +129,7 @@ impl PostgresPoll {
             tables,
             unlisted: saved,
             session: Session::new(reading),
-            settings: Settings::default(),
+            settings: SessionSettings::default(),
             buffer: ReadBuffer::default(),
             stall: Stall::default(),
             committer: Committer::new(committing),
@@ -154,27 +154,28 @@ impl PostgresPoll {
             let table = &mut self.tables[index];
             // Journals that were saved with fewer tables can exceed their share.
             let room = MAX_JOURNAL_BYTES.saturating_sub(used) + table.progress.journal_len();
-            let (purpose, messages) = match table
-                .poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count))
-            {
-                None => continue,
-                Some(Request::Describe(sql)) => {
-                    self.next_table = index + 1;
-                    return self.session.query(
-                        cx,
-                        Purpose::Describe(index),
-                        self.settings.simple(&sql),
-                    );
-                }
-                Some(Request::Probe(_) | Request::Page(_)) if !self.check_columns(cx, index) => {
-                    continue;
-                }
-                Some(Request::Probe(_)) if !self.check_routing(cx, index) => continue,
-                Some(Request::Prepare(it)) => (Purpose::Prepare(index), it),
-                Some(Request::Probe(it)) => (Purpose::Probe(index), it),
-                Some(Request::Page(it)) => (Purpose::Page(index), it),
-                Some(Request::Count(it)) => (Purpose::Count(index), it),
-            };
+            let (purpose, messages) =
+                match table.poll_request(cx.now, room.clamp(1, MAX_JOURNAL_BYTES / count)) {
+                    None => continue,
+                    Some(TableRequest::Describe(sql)) => {
+                        self.next_table = index + 1;
+                        return self.session.query(
+                            cx,
+                            PollQuery::Describe(index),
+                            self.settings.simple(&sql),
+                        );
+                    }
+                    Some(TableRequest::Probe(_) | TableRequest::Page(_))
+                        if !self.check_columns(cx, index) =>
+                    {
+                        continue;
+                    }
+                    Some(TableRequest::Probe(_)) if !self.check_routing(cx, index) => continue,
+                    Some(TableRequest::Prepare(it)) => (PollQuery::Prepare(index), it),
+                    Some(TableRequest::Probe(it)) => (PollQuery::Probe(index), it),
+                    Some(TableRequest::Page(it)) => (PollQuery::Page(index), it),
+                    Some(TableRequest::Count(it)) => (PollQuery::Count(index), it),
+                };
             self.session.extended_query(cx, purpose, self.settings.extended(&messages));
             self.next_table = index + 1;
             return;
@@ -232,35 +233,35 @@ impl PostgresPoll {
         }
         match (self.session.answered(), answer.map(settings::results)) {
             (None, _) => {}
-            (Some(Purpose::Settings), answer) => match Settings::new(answer) {
+            (Some(PollQuery::Settings), answer) => match SessionSettings::new(answer) {
                 Ok(settings) => self.settings = settings,
                 Err(error) => cx.warn(format!("session settings: {error}")),
             },
             (
                 Some(
-                    Purpose::Describe(n)
-                    | Purpose::Prepare(n)
-                    | Purpose::Probe(n)
-                    | Purpose::Page(n),
+                    PollQuery::Describe(n)
+                    | PollQuery::Prepare(n)
+                    | PollQuery::Probe(n)
+                    | PollQuery::Page(n),
                 ),
                 Err(error),
             ) => {
                 let finding = check::query_failed(&self.tables[n].name, &error);
                 self.tables[n].handle_finding(cx, &finding);
             }
-            (Some(Purpose::Count(n)), answer) => self.tables[n].handle_count(cx, answer),
-            (Some(Purpose::Describe(n)), Ok(rows)) => {
+            (Some(PollQuery::Count(n)), answer) => self.tables[n].handle_count(cx, answer),
+            (Some(PollQuery::Describe(n)), Ok(rows)) => {
                 self.tables[n].handle_description(cx, &rows, &mut self.unlisted);
             }
-            (Some(Purpose::Prepare(n)), Ok(rows)) => self.tables[n].handle_prepared(cx, &rows),
-            (Some(Purpose::Probe(n)), Ok(rows)) => {
+            (Some(PollQuery::Prepare(n)), Ok(rows)) => self.tables[n].handle_prepared(cx, &rows),
+            (Some(PollQuery::Probe(n)), Ok(rows)) => {
                 self.tables[n].handle_probe(cx, &rows);
                 // An idle source has no ack that would end a series of failures.
                 if cx.batch.producer().is_empty() {
                     cx.request(Action::Moved);
                 }
             }
-            (Some(Purpose::Page(n)), Ok(_)) => self.tables[n].handle_page_end(cx),
+            (Some(PollQuery::Page(n)), Ok(_)) => self.tables[n].handle_page_end(cx),
         }
     }
 
@@ -282,7 +283,7 @@ impl PostgresPoll {
             _ if self.session.is_closed() => {}
             PgEvent::Up(server) => {
                 self.session.handle_up(server);
-                self.session.query(cx, Purpose::Settings, Settings::QUERY.into());
+                self.session.query(cx, PollQuery::Settings, SessionSettings::QUERY.into());
             }
             PgEvent::Answer(answer) => self.handle_answer(cx, answer),
             PgEvent::Chunk(chunk) => self.buffer.handle_chunk(chunk),
@@ -301,7 +302,7 @@ impl PostgresPoll {
     /// Prepares for a new session, which may lead to another server.
     fn restart_tables(&mut self) {
         self.buffer.discard();
-        self.tables.iter_mut().for_each(Table::restart);
+        self.tables.iter_mut().for_each(PolledTableState::restart);
     }
 
     /// Ends the session, and with it the query, of a page that has waited too long for credits.
@@ -320,7 +321,7 @@ impl PostgresPoll {
 
     /// The table whose page is being read.
     fn paging(&self) -> Option<usize> {
-        let Purpose::Page(index) = self.session.outstanding()? else { return None };
+        let PollQuery::Page(index) = self.session.outstanding()? else { return None };
         self.session.is_up().then_some(*index)
     }
 
@@ -339,7 +340,7 @@ impl PostgresPoll {
 
     /// Shows the worst condition of any table, once every table was described or has failed.
     fn report(&mut self, cx: &mut SourceCtx<'_>) {
-        let is_known = |table: &Table| table.layout.is_some() || table.error.is_some();
+        let is_known = |table: &PolledTableState| table.layout.is_some() || table.error.is_some();
         if !self.session.is_up() || !self.tables.iter().all(is_known) {
             return;
         }
@@ -376,7 +377,7 @@ impl Source for PostgresPoll {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         (self.is_started, self.is_closed, self.reported) = (true, false, None);
-        self.tables.iter_mut().for_each(Table::restart);
+        self.tables.iter_mut().for_each(PolledTableState::restart);
         // The commit that follows this save repeats the deletes of the saved checkpoint.
         if self.tables.iter().any(|table| table.progress.committable().is_some()) {
             cx.request(Action::SaveNow);
@@ -521,7 +522,7 @@ impl Source for PostgresPoll {
 
     /// The source counts no unread rows, so only a lag of zero has a time.
     fn lag_as_of(&self) -> Option<Millis> {
-        self.tables.iter().map(Table::caught_up_at).min().flatten()
+        self.tables.iter().map(PolledTableState::caught_up_at).min().flatten()
     }
 
     fn status(&self, _: Millis) -> SourceStatus {

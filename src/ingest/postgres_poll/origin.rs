@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::Column;
+use super::catalog::CatalogColumn;
 
 /// The types that hold each other's values, if they have the digits.
 const FAMILIES: &[&[&str]] =
@@ -23,7 +23,7 @@ struct Definition {
 }
 
 impl Definition {
-    fn of(column: &Column) -> Definition {
+    fn of(column: &CatalogColumn) -> Definition {
         let (name, modifier) = (column.text("typname"), column.number("atttypmod"));
         let digits = match name {
             "date" => -1,
@@ -46,7 +46,7 @@ impl Definition {
 
 /// How the key's columns differ from those that the cursor was saved for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum KeyChange {
     /// Not at all, or they are wider.
     Harmless,
     /// Rows may have another order. `initial_offset` keeps its value.
@@ -57,7 +57,7 @@ pub(super) enum Change {
 
 /// What a probe shows of the server's write-ahead log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wal {
+pub(super) struct ProbedWal {
     /// When the server was started.
     pub started: i64,
     pub timeline: i64,
@@ -72,61 +72,61 @@ pub(super) struct Wal {
 
 /// The acked floor at a position of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-struct Mark {
+struct FloorMark {
     position: i64,
     floor: Option<i64>,
 }
 
 /// The server lacks rows that were seen, and gives their numbers to other rows.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fork {
+pub(super) struct WalFork {
     /// Rows up to this value are common to both histories.
     pub floor: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Origin {
+pub(super) struct CursorOrigin {
     /// Empty until the table is described.
     key: Vec<Definition>,
     /// The start and the timeline of the server, and whether it is a standby.
     server: Option<(i64, i64, bool)>,
     /// Ascending, and further apart with age. Every row that was seen precedes the last.
-    marks: Vec<Mark>,
+    marks: Vec<FloorMark>,
     /// The greatest tracking value of the last probe that found one, if it is an integer.
     pub newest: Option<i64>,
     /// The sequence gives values below those of existing rows.
     pub is_sequence_behind: bool,
 }
 
-impl Origin {
+impl CursorOrigin {
     pub fn is_defined(&self) -> bool {
         !self.key.is_empty()
     }
 
     /// Takes the columns of the key.
-    pub fn define(&mut self, key: &[Column]) -> Change {
+    pub fn define(&mut self, key: &[CatalogColumn]) -> KeyChange {
         let old = std::mem::replace(&mut self.key, key.iter().map(Definition::of).collect());
         if old.iter().zip(&self.key).all(|(old, new)| old.widens_to(new)) {
-            return Change::Harmless;
+            return KeyChange::Harmless;
         }
         let families = [&old[0], &self.key[0]].map(|it| it.family.as_str());
         let is_alike = families[0] == families[1] || families.iter().all(|it| TIMES.contains(it));
-        if is_alike { Change::Order } else { Change::Kind }
+        if is_alike { KeyChange::Order } else { KeyChange::Kind }
     }
 
     /// The table is started over.
     pub fn reset(&mut self) {
-        *self = Origin { key: std::mem::take(&mut self.key), ..Origin::default() };
+        *self = CursorOrigin { key: std::mem::take(&mut self.key), ..CursorOrigin::default() };
     }
 
     /// Takes a probe with its `newest` value and the acked `floor`. `has_sent`: rows were sent
     /// since the last one, which may lie below a value that is far ahead.
     pub fn follow(
         &mut self,
-        wal: Wal,
+        wal: ProbedWal,
         (newest, floor): (Option<i64>, Option<i64>),
         has_sent: bool,
-    ) -> Option<Fork> {
+    ) -> Option<WalFork> {
         let seen = self.marks.last().map_or(0, |mark| mark.position);
         let server = (wal.started, wal.timeline, wal.is_standby);
         let (started, timeline, was_standby) = self.server.unwrap_or(server);
@@ -146,19 +146,19 @@ impl Origin {
         if common.unwrap_or(0) < seen {
             self.marks.retain(|mark| Some(mark.position) <= common);
             self.newest = None;
-            return Some(Fork { floor: self.marks.last().and_then(|mark| mark.floor) });
+            return Some(WalFork { floor: self.marks.last().and_then(|mark| mark.floor) });
         }
         if has_sent || newest.is_some() && newest != self.newest {
             self.newest = newest.or(self.newest);
-            self.mark(Mark { position: wal.end.max(seen), floor });
+            self.mark(FloorMark { position: wal.end.max(seen), floor });
         }
         None
     }
 
     /// Drops the mark that leaves the smallest gap for its age.
-    fn mark(&mut self, mark: Mark) {
+    fn mark(&mut self, mark: FloorMark) {
         self.marks.push(mark);
-        let gap = |marks: &[Mark]| {
+        let gap = |marks: &[FloorMark]| {
             let age = mark.position - marks[2].position + 1;
             (marks[2].position - marks[0].position) as f64 / age as f64
         };
@@ -174,7 +174,7 @@ impl Origin {
 mod tests {
     use super::*;
 
-    const PRIMARY: Wal = Wal {
+    const PRIMARY: ProbedWal = ProbedWal {
         started: 1,
         timeline: 1,
         end: 0,
@@ -184,10 +184,10 @@ mod tests {
     };
 
     /// What follows from `wal` after the rows 1 to 1000 were seen at ten times their number.
-    fn fork(wal: Wal) -> Option<Option<i64>> {
-        let mut origin = Origin::default();
+    fn fork(wal: ProbedWal) -> Option<Option<i64>> {
+        let mut origin = CursorOrigin::default();
         for row in 1..=1000 {
-            let wal = Wal { end: row * 10, ..PRIMARY };
+            let wal = ProbedWal { end: row * 10, ..PRIMARY };
             assert_eq!(origin.follow(wal, (Some(row), Some(row - 1)), false), None);
         }
         assert_eq!(origin.marks.len(), MAX_MARKS);
@@ -196,14 +196,18 @@ mod tests {
 
     #[test]
     fn a_server_that_lacks_seen_rows_leads_back_to_a_common_mark() {
-        let restarted = Wal { started: 2, end: 20_000, ..PRIMARY };
-        let promoted = Wal { timeline: 2, has_streamed: true, ..restarted };
+        let restarted = ProbedWal { started: 2, end: 20_000, ..PRIMARY };
+        let promoted = ProbedWal { timeline: 2, has_streamed: true, ..restarted };
         assert_eq!(fork(restarted), None);
-        assert_eq!(fork(Wal { recovered: Some(10_000), ..promoted }), None);
-        assert_eq!(fork(Wal { is_standby: true, end: 50, ..restarted }), None, "it only lags");
-        let floor = fork(Wal { recovered: Some(9_900), ..promoted }).flatten().unwrap();
+        assert_eq!(fork(ProbedWal { recovered: Some(10_000), ..promoted }), None);
+        assert_eq!(
+            fork(ProbedWal { is_standby: true, end: 50, ..restarted }),
+            None,
+            "it only lags"
+        );
+        let floor = fork(ProbedWal { recovered: Some(9_900), ..promoted }).flatten().unwrap();
         assert!((900..990).contains(&floor), "{floor}");
         assert_eq!(fork(promoted), Some(None), "the point of the fork is unknown");
-        assert_eq!(fork(Wal { end: 9_000, ..restarted }), Some(None), "a copy was restored");
+        assert_eq!(fork(ProbedWal { end: 9_000, ..restarted }), Some(None), "a copy was restored");
     }
 }

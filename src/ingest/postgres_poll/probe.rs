@@ -1,19 +1,19 @@
 //! The request that begins a pass over a table, and its answer.
 
-use super::catalog::Layout;
+use super::catalog::PolledLayout;
 use super::history::Sequence;
-use super::key::Key;
-use super::origin::Wal;
+use super::key::CursorKey;
+use super::origin::ProbedWal;
 use super::scan::Transaction;
 use super::sql::{Statement, column, order, table_name, unprocessed, unread};
-use super::tracking::{Limits, Scale};
+use super::tracking::{HorizonLimits, Scale};
 use crate::config::PollPlan;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::time::Millis;
 
 const THIS_DATABASE: &str = "(SELECT oid FROM pg_database WHERE datname = current_database())";
-/// The fields of a [`Wal`]. Its start is in microseconds, because two servers can start within one
-/// second.
+/// The fields of a [`ProbedWal`]. Its start is in microseconds, because two servers can start
+/// within one second.
 const WAL: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8, \
      CASE WHEN pg_is_in_recovery() THEN greatest((pg_control_checkpoint()).timeline_id, \
       (pg_control_recovery()).min_recovery_end_timeline) \
@@ -35,7 +35,7 @@ const REPEATS_HOUR: &str = "(SELECT timezone(name, now() + interval '65 minutes'
 
 /// Why a standby gets no new rows from its primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Halt {
+pub(super) enum StandbyHalt {
     Paused,
     Disconnected,
     /// Disconnected, but an archive may still feed it.
@@ -44,36 +44,38 @@ pub(super) enum Halt {
 
 /// The answer to [`statements`].
 #[derive(Debug, Default)]
-pub(super) struct Probe {
+pub(super) struct TableProbe {
     /// `None` if the table has to be described again.
     pub oid: Option<u32>,
     pub has_null_keys: bool,
     pub sequence: Option<Sequence>,
     /// The greatest key that only the `open` transactions can still write a row below.
-    pub horizon: Option<Key>,
+    pub horizon: Option<CursorKey>,
     pub open: Vec<Transaction>,
     /// The greatest key that may be sent.
-    pub top: Option<Key>,
+    pub top: Option<CursorKey>,
     /// The greatest key that even the open transactions cannot write a row below.
-    pub old: Option<Key>,
+    pub old: Option<CursorKey>,
     /// The oldest transaction id that is running, and the first after those that have ended.
     pub xids: Option<(u64, u64)>,
     /// The newest value that does not lie ahead.
-    pub newest: Option<Key>,
+    pub newest: Option<CursorKey>,
     pub repeats_hour: bool,
     /// See [`REPLAY`].
     pub replayed: Option<Millis>,
     pub replayed_all: Option<Millis>,
-    pub halt: Option<Halt>,
-    pub wal: Option<Wal>,
+    pub halt: Option<StandbyHalt>,
+    pub wal: Option<ProbedWal>,
 }
 
-impl Probe {
-    pub fn parse(layout: &Layout, answer: &[Rows]) -> Probe {
+impl TableProbe {
+    pub fn parse(layout: &PolledLayout, answer: &[Rows]) -> TableProbe {
         let rows = |statement: usize| answer.get(statement).map_or(&[][..], |it| &it.rows[..]);
         let text = |statement, index: usize| rows(statement).first()?.get(index)?.as_deref();
         let key = |statement| {
-            rows(statement).first().map(|row| Key::of(row.iter().flatten().map(String::as_str)))
+            rows(statement)
+                .first()
+                .map(|row| CursorKey::of(row.iter().flatten().map(String::as_str)))
         };
         let transaction = |row: &Vec<Option<String>>| {
             Some(Transaction { virtual_id: row.first()?.clone()?, pid: row.get(1)?.clone() })
@@ -84,9 +86,16 @@ impl Probe {
         let wal = || {
             let (started, timeline, end) = (number(7)?, number(8)?, number(9)?);
             let has_streamed = text(4, 11) == Some("t");
-            Some(Wal { started, timeline, end, is_standby, recovered: number(10), has_streamed })
+            Some(ProbedWal {
+                started,
+                timeline,
+                end,
+                is_standby,
+                recovered: number(10),
+                has_streamed,
+            })
         };
-        Probe {
+        TableProbe {
             oid: text(0, 0).and_then(|oid| oid.parse().ok()),
             has_null_keys: has_null_keys(answer),
             sequence: rows(0).first().and_then(|facts| Sequence::parse(facts.get(2..)?)),
@@ -96,14 +105,14 @@ impl Probe {
             top: key(3),
             old: key(5),
             xids: count(0).zip(count(1)),
-            newest: text(4, 2).map(|value| Key::of([value])),
+            newest: text(4, 2).map(|value| CursorKey::of([value])),
             repeats_hour: text(4, 3) == Some("t"),
             replayed: count(4).map(Millis),
             replayed_all: count(5).map(Millis),
             halt: match text(4, 6) {
-                Some("paused") => Some(Halt::Paused),
-                Some("disconnected") => Some(Halt::Disconnected),
-                Some("restoring") => Some(Halt::Restoring),
+                Some("paused") => Some(StandbyHalt::Paused),
+                Some("disconnected") => Some(StandbyHalt::Disconnected),
+                Some("restoring") => Some(StandbyHalt::Restoring),
                 _ => None,
             },
             wal: wal(),
@@ -118,10 +127,10 @@ pub(super) fn has_null_keys(answer: &[Rows]) -> bool {
 /// The statements of a probe, in an order that matters: the transactions are listed after the
 /// horizon is found. `low` is the last horizon. A `backlog` above this floor is looked for too.
 pub(super) fn statements(
-    (plan, layout): (&PollPlan, &Layout),
-    low: Option<&Key>,
-    limits: Limits<'_>,
-    backlog: Option<Option<&Key>>,
+    (plan, layout): (&PollPlan, &PolledLayout),
+    low: Option<&CursorKey>,
+    limits: HorizonLimits<'_>,
+    backlog: Option<Option<&CursorKey>>,
 ) -> Vec<Statement> {
     let (rule, facts) = (&layout.rule, Statement::plain(facts(layout)));
     if plan.is_destructive() {
@@ -144,8 +153,8 @@ pub(super) fn statements(
 }
 
 fn greatest_key(
-    layout: &Layout,
-    low: Option<&Key>,
+    layout: &PolledLayout,
+    low: Option<&CursorKey>,
     condition: impl FnOnce(&mut Statement) -> String,
 ) -> Statement {
     let (mut query, table) = (Statement::default(), table_name(&layout.table));
@@ -156,7 +165,7 @@ fn greatest_key(
 }
 
 /// The table's OID, whether a key is NULL, and the state of the sequence.
-fn facts(layout: &Layout) -> String {
+fn facts(layout: &PolledLayout) -> String {
     let table = table_name(&layout.table);
     let nullable = layout.key.iter().filter(|it| !it.is("attnotnull"));
     let pending = layout.processed.as_ref().map_or("true".into(), unprocessed);
@@ -173,7 +182,7 @@ fn facts(layout: &Layout) -> String {
 
 /// Further columns with the state of an increasing sequence. `pg_sequence_last_value` would take
 /// the lock by which a probe recognizes a writer.
-fn sequence_state(layout: &Layout) -> Option<String> {
+fn sequence_state(layout: &PolledLayout) -> Option<String> {
     let (tracking, oid) = (layout.tracking(), layout.identity.oid);
     let sequence = layout.sequence().filter(|_| tracking.is("is_increasing"))?;
     let select = |name| format!("(SELECT last_value::numeric - (NOT is_called)::int FROM {name})");
@@ -187,7 +196,7 @@ fn sequence_state(layout: &Layout) -> Option<String> {
 
 /// The `oid`, or NULL after a change that a page does not show: of the server's role, of the key's
 /// definition, or of the columns of a table whose pages name them.
-fn if_unchanged(layout: &Layout, oid: &str) -> String {
+fn if_unchanged(layout: &PolledLayout, oid: &str) -> String {
     let list =
         |texts: Vec<&str>| texts.into_iter().map(quote_literal).collect::<Vec<_>>().join(", ");
     let mut same = format!(
@@ -209,7 +218,7 @@ fn if_unchanged(layout: &Layout, oid: &str) -> String {
 
 /// The transactions that may hold a tracking value. With a sequence, those are its users and the
 /// table's writers. Otherwise any transaction of a user in this database may write its `now()`.
-fn open_transactions(layout: &Layout) -> String {
+fn open_transactions(layout: &PolledLayout) -> String {
     let writes = format!("l.mode = 'RowExclusiveLock' AND l.database = {THIS_DATABASE}");
     let condition = match layout.sequence() {
         Some(sequence) => {
@@ -227,7 +236,7 @@ fn open_transactions(layout: &Layout) -> String {
 
 /// A time before the start of every transaction that is open, or about to appear in `pg_locks`.
 /// The start of another role's transaction is hidden, and that of a prepared one unknown.
-fn oldest_start(layout: &Layout) -> String {
+fn oldest_start(layout: &PolledLayout) -> String {
     format!(
         "least(now() - interval '5 seconds', (SELECT min(CASE WHEN o.pid IS NULL THEN '-infinity' \
          ELSE coalesce(s.xact_start, s.backend_start, pg_postmaster_start_time()) END) \
@@ -236,9 +245,9 @@ fn oldest_start(layout: &Layout) -> String {
     )
 }
 
-/// A [`Halt`]. Every role sees whether a WAL receiver is connected, which it stays while the
+/// A [`StandbyHalt`]. Every role sees whether a WAL receiver is connected, which it stays while the
 /// primary is idle. A standby that only reads an archive has no received position.
-fn halt(layout: &Layout) -> String {
+fn halt(layout: &PolledLayout) -> String {
     let facts = layout.tracking();
     if !facts.is("is_standby") || !facts.is("may_read_wal") {
         return "NULL".into();
@@ -252,11 +261,12 @@ fn halt(layout: &Layout) -> String {
     )
 }
 
-/// The fields of a [`Probe`] from `xids` on.
-fn server_state(layout: &Layout, limits: Limits<'_>) -> String {
+/// The fields of a [`TableProbe`] from `xids` on.
+fn server_state(layout: &PolledLayout, limits: HorizonLimits<'_>) -> String {
     let (rule, facts) = (&layout.rule, layout.tracking());
     let is_aged = !rule.look_back.is_zero() || matches!(rule.scale, Scale::Local | Scale::Date);
-    let newest = is_aged.then(|| rule.newest(layout, Limits { recent_rows: None, ..limits }));
+    let newest =
+        is_aged.then(|| rule.newest(layout, HorizonLimits { recent_rows: None, ..limits }));
     let reuses_values = matches!(rule.scale, Scale::Integer | Scale::Numeric);
     format!(
         "SELECT pg_snapshot_xmin(it), pg_snapshot_xmax(it), {}, {}, {}, {}, {} \

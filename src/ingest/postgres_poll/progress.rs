@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::history::History;
-use super::key::Key;
-use super::origin::Origin;
+use super::history::TableHistory;
+use super::key::CursorKey;
+use super::origin::CursorOrigin;
 use crate::ingest::cursor::{Cursor, Entry, SavedCursor};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
@@ -21,7 +21,7 @@ const MAX_COUNTED_KEY_BYTES: usize = 128;
 
 /// What a position refers to. Under another identity it means nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Identity {
+pub(super) struct TableIdentity {
     /// The system identifier of the server, and the OID of the database.
     pub system_id: i64,
     pub database: u32,
@@ -33,8 +33,8 @@ pub(super) struct Identity {
     pub processed_column: Option<String>,
 }
 
-impl Identity {
-    pub fn is_same_table(&self, other: &Identity) -> bool {
+impl TableIdentity {
+    pub fn is_same_table(&self, other: &TableIdentity) -> bool {
         (self.system_id, self.database, self.oid) == (other.system_id, other.database, other.oid)
     }
 
@@ -47,18 +47,18 @@ impl Identity {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(super) struct SavedTable {
     pub name: String,
-    pub identity: Identity,
-    pub cursor: SavedCursor<Key>,
+    pub identity: TableIdentity,
+    pub cursor: SavedCursor<CursorKey>,
     /// The rows that are to be deleted or marked.
     pub versions: Vec<u8>,
-    pub history: History,
-    pub origin: Origin,
+    pub history: TableHistory,
+    pub origin: CursorOrigin,
     /// The numbers and names of the excluded columns.
     pub excluded: Vec<(u32, String)>,
 }
 
 /// A table in version 1: its name, identity, floor, journal and history.
-type TableV1 = (String, Identity, Option<Key>, Vec<u8>, History);
+type TableV1 = (String, TableIdentity, Option<CursorKey>, Vec<u8>, TableHistory);
 
 /// Reads a checkpoint of any version.
 pub(super) fn decode(saved: &Checkpoint) -> Result<Vec<SavedTable>, CheckpointError> {
@@ -80,7 +80,7 @@ pub(super) fn decode(saved: &Checkpoint) -> Result<Vec<SavedTable>, CheckpointEr
 
 /// How far a checkpoint reaches.
 #[derive(Clone, Default)]
-struct Saved {
+struct SavedExtent {
     /// The cursor as text.
     shown: String,
     /// The offset after its versions.
@@ -89,34 +89,34 @@ struct Saved {
 
 /// The positions of one table.
 #[derive(Default)]
-pub(super) struct Progress {
-    pub identity: Identity,
-    pub history: History,
-    pub origin: Origin,
+pub(super) struct TableProgress {
+    pub identity: TableIdentity,
+    pub history: TableHistory,
+    pub origin: CursorOrigin,
     pub excluded: Vec<(u32, String)>,
-    pub cursor: Cursor<Key>,
+    pub cursor: Cursor<CursorKey>,
     /// The journal's entries have versions, which doubles their size.
     pub has_versions: bool,
     /// The acked row versions from offset `base` on.
     versions: Vec<u8>,
     base: u64,
     /// The last checkpoint, which may not be on disk yet.
-    saving: Saved,
-    durable: Saved,
+    saving: SavedExtent,
+    durable: SavedExtent,
 }
 
-impl Progress {
-    pub fn restore(saved: SavedTable) -> Progress {
+impl TableProgress {
+    pub fn restore(saved: SavedTable) -> TableProgress {
         let SavedTable { identity, cursor, versions, history, origin, excluded, .. } = saved;
         let cursor = Cursor::restore(cursor);
-        let mut progress = Progress {
+        let mut progress = TableProgress {
             identity,
             history,
             origin,
             excluded,
             cursor,
             versions,
-            ..Progress::default()
+            ..TableProgress::default()
         };
         progress.saving = progress.acked();
         progress.handle_saved();
@@ -141,16 +141,16 @@ impl Progress {
         }
     }
 
-    fn acked(&self) -> Saved {
+    fn acked(&self) -> SavedExtent {
         let (floor, rows) = self.cursor.acked();
         let floor = floor.map_or("start".into(), |key| format!("({})", key.texts().join(", ")));
         let shown = if rows == 0 { floor } else { format!("{floor} + {rows} rows") };
-        Saved { shown, end: self.versions_end() }
+        SavedExtent { shown, end: self.versions_end() }
     }
 
     /// Records the table's identity at its first lookup. An imported offset is kept, unless the
     /// source deletes or marks rows: such a source starts from the first remaining row.
-    pub fn adopt(&mut self, identity: Identity) {
+    pub fn adopt(&mut self, identity: TableIdentity) {
         if self.cursor.settled().is_some() && !identity.is_destructive() {
             self.identity = identity;
         } else {
@@ -159,7 +159,7 @@ impl Progress {
     }
 
     /// Starts over under another identity.
-    pub fn reset(&mut self, identity: Identity) {
+    pub fn reset(&mut self, identity: TableIdentity) {
         self.trim(self.versions_end());
         self.identity = identity;
         self.origin.reset();
@@ -168,20 +168,20 @@ impl Progress {
 
     /// Reads the rows above `value` again, and those above the acked floor.
     pub fn go_back(&mut self, value: Option<i64>) {
-        let value = value.min(self.cursor.acked().0.and_then(Key::number));
-        let start = self.history.start().and_then(Key::number);
+        let value = value.min(self.cursor.acked().0.and_then(CursorKey::number));
+        let start = self.history.start().and_then(CursorKey::number);
         self.set_floor(value.filter(|_| value > start).map(|it| it.to_string()).as_deref());
     }
 
     /// Empties the journal, and puts the floor at this tracking value, whose rows may be unsent.
     pub fn set_floor(&mut self, value: Option<&str>) {
-        self.cursor = Cursor::restore(SavedCursor::new(value.map(Key::imported), Vec::new()));
+        self.cursor = Cursor::restore(SavedCursor::new(value.map(CursorKey::imported), Vec::new()));
         self.saving = self.acked();
         self.handle_saved();
     }
 
     /// The floor, or else `initial_offset`.
-    pub fn low(&self) -> Option<&Key> {
+    pub fn low(&self) -> Option<&CursorKey> {
         self.cursor.settled().or(self.history.start())
     }
 
@@ -224,7 +224,7 @@ impl Progress {
 
     /// The acked and the durable position as text.
     pub fn describe(&self) -> [String; 2] {
-        [self.acked(), self.durable.clone()].map(|Saved { shown, end }| {
+        [self.acked(), self.durable.clone()].map(|SavedExtent { shown, end }| {
             match self.identity.is_destructive() {
                 true if end <= self.base => "committed".into(),
                 true => "commit pending".into(),

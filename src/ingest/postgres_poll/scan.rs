@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use super::catalog::Layout;
-use super::key::Key;
-use super::probe::Probe;
+use super::catalog::PolledLayout;
+use super::key::CursorKey;
+use super::probe::TableProbe;
 use crate::time::{Millis, Now};
 
 /// The top range rests this many times as long as reading it took, up to [`LONGEST_REST`].
@@ -32,7 +32,7 @@ pub(super) struct Transaction {
 
 #[derive(Debug, Default)]
 struct Horizon {
-    key: Key,
+    key: CursorKey,
     /// The journal's entries up to this value are not needed once the floor is at the key.
     value: i64,
     /// Open transactions that no earlier horizon has.
@@ -52,7 +52,7 @@ impl Horizon {
 
 /// A reading of the top range from its start.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct TopRangeRead {
     began: Now,
     /// The next transaction id, if none was running. No row has appeared while that stays so.
     idle_at: Option<u64>,
@@ -60,20 +60,20 @@ struct Reading {
 
 /// The horizons above the floor in ascending order, and the cursor among them.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct HorizonScan {
     /// Only the first can be settled, so there are no more than open transactions, plus two.
     horizons: Vec<Horizon>,
     /// The index of the horizon that the cursor is moving towards.
     reading: usize,
     /// The last key that was read below the top range. `None`: the floor.
-    cursor: Option<Key>,
+    cursor: Option<CursorKey>,
     /// The end of the top range, while it is to be read.
-    top: Option<Key>,
+    top: Option<CursorKey>,
     /// The last key that was read in the top range.
-    ahead: Option<Key>,
+    ahead: Option<CursorKey>,
     /// The reading of the top range that has begun, and the last that has ended.
-    rereading: Option<Reading>,
-    reread: Option<Reading>,
+    rereading: Option<TopRangeRead>,
+    reread: Option<TopRangeRead>,
     reread_at: Option<Millis>,
     /// The time of the last probe, by which the journal orders rows whose values have no rank.
     stamp: i64,
@@ -81,29 +81,29 @@ pub(super) struct Scan {
     pub is_exhaustive: bool,
 }
 
-impl Scan {
+impl HorizonScan {
     /// No probe was made yet.
     pub fn is_new(&self) -> bool {
         self.stamp == 0
     }
 
     /// The key of the newest horizon.
-    pub fn newest(&self) -> Option<&Key> {
+    pub fn newest(&self) -> Option<&CursorKey> {
         self.horizons.last().map(|horizon| &horizon.key)
     }
 
     /// The lower bound of the next page; `None` for the floor.
-    pub fn cursor(&self) -> Option<&Key> {
+    pub fn cursor(&self) -> Option<&CursorKey> {
         self.ahead.as_ref().filter(|_| self.reading == self.horizons.len()).or(self.cursor.as_ref())
     }
 
     #[inline]
-    pub fn cursor_mut(&mut self) -> &mut Option<Key> {
+    pub fn cursor_mut(&mut self) -> &mut Option<CursorKey> {
         if self.reading == self.horizons.len() { &mut self.ahead } else { &mut self.cursor }
     }
 
     /// The upper bound of the next page; `None` if everything is read.
-    pub fn target(&self) -> Option<&Key> {
+    pub fn target(&self) -> Option<&CursorKey> {
         self.horizons.get(self.reading).map(|horizon| &horizon.key).or(self.top.as_ref())
     }
 
@@ -130,10 +130,10 @@ impl Scan {
     }
 
     /// Takes a probe, whose horizon is above all others.
-    pub fn handle_probe(&mut self, now: Now, layout: &Layout, probe: Probe) {
+    pub fn handle_probe(&mut self, now: Now, layout: &PolledLayout, probe: TableProbe) {
         let (rule, facts) = (&layout.rule, layout.tracking());
         let unmet = self.reread.map_or(i64::MIN, |it| it.began.wall.0.cast_signed() - 1);
-        let bare = |key: Key| Horizon {
+        let bare = |key: CursorKey| Horizon {
             value: rule.rank(key.wire()).unwrap_or(unmet),
             key,
             ..Horizon::default()
@@ -162,7 +162,7 @@ impl Scan {
             self.ahead = None;
         }
         if self.ahead.is_none() {
-            self.rereading = Some(Reading { began: now, idle_at });
+            self.rereading = Some(TopRangeRead { began: now, idle_at });
         }
         self.is_exhaustive = is_unchanged || self.ahead.is_none();
         self.stamp = now.wall.0.cast_signed().max(1);
@@ -239,7 +239,7 @@ impl Scan {
     }
 
     /// The range is read to its end. If it was settled, returns its key and its value.
-    pub fn finish_range(&mut self, now: Millis) -> Option<(Key, i64)> {
+    pub fn finish_range(&mut self, now: Millis) -> Option<(CursorKey, i64)> {
         if self.is_settled() {
             self.cursor = None;
             let Horizon { key, value, .. } = self.horizons.remove(0);

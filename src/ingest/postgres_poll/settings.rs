@@ -46,25 +46,25 @@ pub(super) fn search(name: &str) -> String {
 }
 
 /// The statement that applies the settings on one server.
-pub(crate) struct Settings {
+pub(crate) struct SessionSettings {
     sql: String,
 }
 
-impl Settings {
+impl SessionSettings {
     /// The query that follows a login.
     pub const QUERY: &str = money::HAS_TWO_DECIMALS;
 
-    /// Takes the answer to [`Settings::QUERY`].
-    pub fn new(answer: Result<Vec<Rows>, ServerError>) -> Result<Settings, ServerError> {
+    /// Takes the answer to [`SessionSettings::QUERY`].
+    pub fn new(answer: Result<Vec<Rows>, ServerError>) -> Result<SessionSettings, ServerError> {
         let keeps_currency = match answer {
             Ok(rows) => rows.iter().flat_map(|it| &it.rows).flatten().flatten().any(|it| it == "f"),
             Err(error) if money::is_unusable_locale(&error) => false,
             Err(error) => return Err(error),
         };
-        Ok(Settings::with_currency(keeps_currency))
+        Ok(SessionSettings::with_currency(keeps_currency))
     }
 
-    fn with_currency(keeps_currency: bool) -> Settings {
+    fn with_currency(keeps_currency: bool) -> SessionSettings {
         let is_own = |name: &str| OWN.iter().any(|(own, _)| *own == name);
         let pinned =
             PINNED_SETTINGS.iter().filter(|it| !OF_A_SESSION.contains(&it.0) && !is_own(it.0));
@@ -73,7 +73,9 @@ impl Settings {
             format!("pg_catalog.set_config('{name}', {}, true)", quote_literal(value))
         };
         let calls: Vec<String> = pinned.chain(OWN).chain(currency).map(set).collect();
-        Settings { sql: format!("SELECT WHERE pg_catalog.concat({}) IS NULL", calls.join(", ")) }
+        SessionSettings {
+            sql: format!("SELECT WHERE pg_catalog.concat({}) IS NULL", calls.join(", ")),
+        }
     }
 
     /// A simple query under the settings.
@@ -91,9 +93,9 @@ impl Settings {
     }
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings::with_currency(false)
+impl Default for SessionSettings {
+    fn default() -> SessionSettings {
+        SessionSettings::with_currency(false)
     }
 }
 

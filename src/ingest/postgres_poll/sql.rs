@@ -2,8 +2,8 @@
 //!
 //! Each statement is parsed anew, so it is planned for its bounds and follows a schema change.
 
-use super::catalog::{Column, Layout};
-use super::key::Key;
+use super::catalog::{CatalogColumn, PolledLayout};
+use super::key::CursorKey;
 use super::settings;
 use crate::config::{PollPlan, QueryToken, TableName};
 use crate::pg_wire::data_row::Values;
@@ -24,7 +24,7 @@ const IS_OWN_VERSION: &str = "CASE WHEN age(t.xmin) <= 0 \
 
 /// What a statement does, which decides the settings that it runs under.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Kind {
+enum StatementKind {
     #[default]
     Read,
     /// Reads a configured value, which is in UTC unless it names a zone.
@@ -38,7 +38,7 @@ enum Kind {
 pub(crate) struct Statement {
     pub(super) sql: String,
     parameters: Vec<String>,
-    kind: Kind,
+    kind: StatementKind,
 }
 
 impl Statement {
@@ -53,18 +53,18 @@ impl Statement {
     }
 
     /// Compares the leading columns of the key with `key`.
-    fn compare(&mut self, columns: &[String], operator: &str, key: &Key) -> String {
+    fn compare(&mut self, columns: &[String], operator: &str, key: &CursorKey) -> String {
         let values: Vec<String> = key.texts().into_iter().map(|text| self.bind(text)).collect();
         let columns = columns.get(..values.len()).unwrap_or(columns);
         format!("({}) {operator} ({})", columns.join(", "), values.join(", "))
     }
 
-    fn encode(&self, layout: &Layout, portal: &str, out: &mut Vec<u8>) {
+    fn encode(&self, layout: &PolledLayout, portal: &str, out: &mut Vec<u8>) {
         let (role_settings, sql) = match (self.kind, layout.runs_users_sql()) {
-            (Kind::Commit, _) => (Some(settings::ROLE_PATH_AND_ZONE), None),
+            (StatementKind::Commit, _) => (Some(settings::ROLE_PATH_AND_ZONE), None),
             (_, false) => (None, None),
-            (Kind::Resolve, true) => (Some(settings::ROLE_PATH), None),
-            (Kind::Read, true) => {
+            (StatementKind::Resolve, true) => (Some(settings::ROLE_PATH), None),
+            (StatementKind::Read, true) => {
                 let sql = settings::with_fixed_text(&self.sql, layout.has_custom_query);
                 (Some(settings::ROLE_PATH_AND_ZONE), Some(sql))
             }
@@ -79,7 +79,7 @@ impl Statement {
     }
 
     /// The messages that run this page. `by_index`: see [`can_follow_index`].
-    pub(super) fn into_page(self, layout: &Layout, by_index: bool) -> Vec<u8> {
+    pub(super) fn into_page(self, layout: &PolledLayout, by_index: bool) -> Vec<u8> {
         let mut out = Vec::new();
         if by_index {
             settings::encode_silent(NO_SORT, &mut out);
@@ -91,7 +91,7 @@ impl Statement {
 }
 
 /// The messages that run the statements in one transaction, each with a snapshot of its own.
-pub(super) fn encode(layout: &Layout, statements: &[Statement]) -> Vec<u8> {
+pub(super) fn encode(layout: &PolledLayout, statements: &[Statement]) -> Vec<u8> {
     let mut out = Vec::new();
     statements.iter().for_each(|statement| statement.encode(layout, "", &mut out));
     out.extend(query::sync());
@@ -103,31 +103,36 @@ pub(super) fn table_name(table: &TableName) -> String {
 }
 
 /// A column of the table with the alias `t`.
-pub(super) fn column(column: &Column) -> String {
+pub(super) fn column(column: &CatalogColumn) -> String {
     format!("t.{}", quote_identifier(column.name()))
 }
 
 /// The expressions that order rows. The operators of an extension's string type such as `citext`
 /// are not on the search path, so it is both compared and sorted as text.
-pub(super) fn order(layout: &Layout) -> Vec<String> {
-    let is_foreign = |it: &Column| it.text("typcategory") == "S" && it.get("type_schema").is_some();
-    let cast = |it: &Column| if is_foreign(it) { "::text" } else { "" };
+pub(super) fn order(layout: &PolledLayout) -> Vec<String> {
+    let is_foreign =
+        |it: &CatalogColumn| it.text("typcategory") == "S" && it.get("type_schema").is_some();
+    let cast = |it: &CatalogColumn| if is_foreign(it) { "::text" } else { "" };
     layout.key.iter().map(|it| format!("{}{}", column(it), cast(it))).collect()
 }
 
 /// The WHERE clause for the rows above `low` that are still to be read.
-pub(super) fn unread(statement: &mut Statement, layout: &Layout, low: Option<&Key>) -> String {
+pub(super) fn unread(
+    statement: &mut Statement,
+    layout: &PolledLayout,
+    low: Option<&CursorKey>,
+) -> String {
     let mut terms: Vec<String> =
         layout.key.iter().map(|it| format!("{} IS NOT NULL", column(it))).collect();
     terms.extend(layout.processed.as_ref().map(unprocessed));
     let may_tie = layout.key.len() > 1 && !layout.tracking().is("is_unique");
-    let above = if may_tie && low.is_some_and(Key::is_imported) { ">=" } else { ">" };
+    let above = if may_tie && low.is_some_and(CursorKey::is_imported) { ">=" } else { ">" };
     terms.extend(low.map(|low| statement.compare(&order(layout), above, low)));
     format!("WHERE {}", terms.join(" AND "))
 }
 
 /// Prefers the form that matches a partial index `WHERE NOT processed`.
-pub(super) fn unprocessed(processed: &Column) -> String {
+pub(super) fn unprocessed(processed: &CatalogColumn) -> String {
     match processed.is("attnotnull") {
         true => format!("NOT {}", column(processed)),
         false => format!("{} IS NOT TRUE", column(processed)),
@@ -135,18 +140,18 @@ pub(super) fn unprocessed(processed: &Column) -> String {
 }
 
 /// The value of `text` in the type of the tracking column.
-pub(super) fn resolve(layout: &Layout, text: &str) -> Statement {
+pub(super) fn resolve(layout: &PolledLayout, text: &str) -> Statement {
     let (table, tracking) = (table_name(&layout.table), &order(layout)[0]);
     let sql = format!("SELECT coalesce($1, (SELECT {tracking} FROM {table} t LIMIT 0))");
-    Statement { sql, parameters: vec![text.to_owned()], kind: Kind::Resolve }
+    Statement { sql, parameters: vec![text.to_owned()], kind: StatementKind::Resolve }
 }
 
 /// The FROM and WHERE clauses for the rows above `low` and up to `high`, and the alias of their
 /// values.
 fn range(
     query: &mut Statement,
-    (plan, layout): (&PollPlan, &Layout),
-    (low, high): (Option<&Key>, Option<&Key>),
+    (plan, layout): (&PollPlan, &PolledLayout),
+    (low, high): (Option<&CursorKey>, Option<&CursorKey>),
     now: UnixMicros,
 ) -> (String, &'static str) {
     let table = table_name(&layout.table);
@@ -170,8 +175,8 @@ fn range(
 /// Counts the rows that pages would return between these bounds.
 pub(super) fn count(
     plan: &PollPlan,
-    layout: &Layout,
-    bounds: (Option<&Key>, Option<&Key>),
+    layout: &PolledLayout,
+    bounds: (Option<&CursorKey>, Option<&CursorKey>),
     now: UnixMicros,
 ) -> Statement {
     let mut count = Statement::default();
@@ -184,8 +189,8 @@ pub(super) fn count(
 /// the message follow.
 pub(super) fn page(
     plan: &PollPlan,
-    layout: &Layout,
-    bounds: (Option<&Key>, Option<&Key>),
+    layout: &PolledLayout,
+    bounds: (Option<&CursorKey>, Option<&CursorKey>),
     (limit, now): (u32, UnixMicros),
 ) -> Statement {
     let mut page = Statement::default();
@@ -208,7 +213,7 @@ pub(super) fn page(
 /// Whether a backlog is best read in the order of an index. With missing or stale statistics the
 /// planner expects few rows in a range, and sorts the rest of the backlog for each page. Another
 /// index may serve a custom query better, or find the few unprocessed rows.
-pub(super) fn can_follow_index(plan: &PollPlan, layout: &Layout) -> bool {
+pub(super) fn can_follow_index(plan: &PollPlan, layout: &PolledLayout) -> bool {
     layout.is_indexed() && plan.custom_query.is_none() && layout.processed.is_none()
 }
 
@@ -216,8 +221,8 @@ pub(super) fn can_follow_index(plan: &PollPlan, layout: &Layout) -> bool {
 fn custom(
     page: &mut Statement,
     tokens: &[QueryToken],
-    layout: &Layout,
-    low: Option<&Key>,
+    layout: &PolledLayout,
+    low: Option<&CursorKey>,
     UnixMicros(now): UnixMicros,
 ) -> String {
     let (table, tracking) = (table_name(&layout.table), &order(layout)[0]);
@@ -238,7 +243,7 @@ fn custom(
 /// Deletes or marks the row `versions` of a journal, then counts those that are still there. A row
 /// that was updated after it was read has another `xmin`, and stays. So does one that a trigger
 /// has rewritten instead, which would be sent for ever: then the count fails with [`REWRITTEN`].
-pub(super) fn commit(layout: &Layout, versions: &[u8]) -> [Statement; 2] {
+pub(super) fn commit(layout: &PolledLayout, versions: &[u8]) -> [Statement; 2] {
     let mut columns: Vec<(String, &str)> =
         layout.key.iter().map(|it| (column(it), it.text("sql_type"))).collect();
     columns.push(("t.xmin".into(), "xid"));
@@ -272,7 +277,11 @@ pub(super) fn commit(layout: &Layout, versions: &[u8]) -> [Statement; 2] {
         may_keep_rows(&table),
         left.join(" AND ")
     );
-    [change, count].map(|sql| Statement { sql, parameters: parameters.clone(), kind: Kind::Commit })
+    [change, count].map(|sql| Statement {
+        sql,
+        parameters: parameters.clone(),
+        kind: StatementKind::Commit,
+    })
 }
 
 /// Whether a row can outlast the statement that deletes or marks it. Looking for such rows costs

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::audit::{self, Audit};
-use super::catalog::{self, Layout};
-use super::encoder::{PageRow, RowEncoder, protocol};
-use super::key::{Key, MAX_KEY_BYTES, RowIds};
-use super::probe::{self, Probe};
-use super::progress::{Progress, SavedTable};
-use super::scan::Scan;
-use super::setback::{self, Setback};
-use super::standby::Standby;
-use super::tracking::{Limits, Rule};
+use super::audit::{self, RowCountAudit};
+use super::catalog::{self, PolledLayout};
+use super::encoder::{PageRow, PolledRowEncoder, protocol};
+use super::key::{CursorKey, MAX_KEY_BYTES, PolledRowIds};
+use super::probe::{self, TableProbe};
+use super::progress::{SavedTable, TableProgress};
+use super::rewind::{self, Rewind};
+use super::scan::HorizonScan;
+use super::standby::StandbyWatch;
+use super::tracking::{HorizonLimits, TrackingRule};
 use super::unacked::Unacked;
 use super::watermark::Watermark;
 use super::{columns, sql};
@@ -39,7 +39,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(5);
 const SEQUENCE_IDLE: Duration = Duration::from_secs(30);
 
 /// What a table needs from the server next.
-pub(super) enum Request {
+pub(super) enum TableRequest {
     Describe(String),
     /// Resolves `initial_offset`, and asks for the columns of a custom query.
     Prepare(Vec<u8>),
@@ -51,12 +51,12 @@ pub(super) enum Request {
 
 /// The page that is being read.
 #[derive(Default)]
-struct Page {
+struct OpenPage {
     rows: u32,
     /// The remaining rows are ignored, and read again later.
     is_cut: bool,
     /// The key of several rows, at which the page was cut.
-    repeated_key: Option<Key>,
+    repeated_key: Option<CursorKey>,
     /// Its rows move the floor, and need no entry in the journal.
     moves_floor: bool,
     /// Bytes that the journal may have.
@@ -66,13 +66,13 @@ struct Page {
 }
 
 /// One polled table.
-pub(super) struct Table {
+pub(super) struct PolledTableState {
     plan: Arc<PollPlan>,
     pub name: TableName,
-    pub progress: Progress,
+    pub progress: TableProgress,
     pub unacked: Unacked,
     /// The last description, which a commit may use while a new one is requested.
-    pub layout: Option<Layout>,
+    pub layout: Option<PolledLayout>,
     /// Why the table cannot be read.
     pub error: Option<(Reason, String)>,
     /// No request is made before this time.
@@ -82,16 +82,16 @@ pub(super) struct Table {
     is_described: bool,
     is_prepared: bool,
     findings: Vec<Finding>,
-    encoder: Option<RowEncoder>,
-    scan: Scan,
+    encoder: Option<PolledRowEncoder>,
+    scan: HorizonScan,
     watermark: Watermark,
-    audit: Audit,
-    standby: Standby,
+    audit: RowCountAudit,
+    standby: StandbyWatch,
     /// The journal was full at the last probe.
     is_full: bool,
     /// Rows were appended since the last probe.
     has_sent: bool,
-    /// See [`Limits::ignores_sequence`].
+    /// See [`HorizonLimits::ignores_sequence`].
     ignores_sequence: bool,
     /// The last value of the sequence, and when it was first seen.
     sequence_seen: (Option<i64>, Millis),
@@ -102,18 +102,18 @@ pub(super) struct Table {
     probed_at: Option<Millis>,
     /// `probed_at` of the last pass, if it brought no row and everything was acked at its end.
     caught_up_at: Option<Millis>,
-    page: Page,
+    page: OpenPage,
     has_null_keys: bool,
     /// Since when the journal is full and the floor cannot move.
     blocked_since: Option<Millis>,
 }
 
-impl Table {
-    pub fn new(plan: Arc<PollPlan>, name: TableName, saved: SavedTable) -> Table {
-        Table {
+impl PolledTableState {
+    pub fn new(plan: Arc<PollPlan>, name: TableName, saved: SavedTable) -> PolledTableState {
+        PolledTableState {
             plan,
             name,
-            progress: Progress::restore(saved),
+            progress: TableProgress::restore(saved),
             unacked: Unacked::default(),
             layout: None,
             error: None,
@@ -123,10 +123,10 @@ impl Table {
             is_prepared: false,
             findings: Vec::new(),
             encoder: None,
-            scan: Scan::default(),
-            watermark: Watermark::new(&Rule::default()),
-            audit: Audit::default(),
-            standby: Standby::default(),
+            scan: HorizonScan::default(),
+            watermark: Watermark::new(&TrackingRule::default()),
+            audit: RowCountAudit::default(),
+            standby: StandbyWatch::default(),
             is_full: false,
             has_sent: false,
             sequence_seen: (None, Millis(0)),
@@ -135,7 +135,7 @@ impl Table {
             pass_began_at: Millis(0),
             probed_at: None,
             caught_up_at: None,
-            page: Page::default(),
+            page: OpenPage::default(),
             has_null_keys: false,
             blocked_since: None,
         }
@@ -143,24 +143,24 @@ impl Table {
 
     /// Continues at the floor. The journal keeps rows above it from being sent again.
     pub fn restart(&mut self) {
-        (self.scan, self.pass, self.blocked_since) = (Scan::default(), None, None);
+        (self.scan, self.pass, self.blocked_since) = (HorizonScan::default(), None, None);
         (self.is_described, self.due_at) = (false, Millis(0));
     }
 
     /// The next request, if one is due. `journal_limit`: the bytes that the journal may have.
-    pub fn poll_request(&mut self, now: Now, journal_limit: usize) -> Option<Request> {
+    pub fn poll_request(&mut self, now: Now, journal_limit: usize) -> Option<TableRequest> {
         if now.mono < self.due_at {
             return None;
         }
         let Some(layout) = self.layout.as_ref().filter(|_| self.is_described) else {
-            return Some(Request::Describe(catalog::query(&self.plan, &self.name)));
+            return Some(TableRequest::Describe(catalog::query(&self.plan, &self.name)));
         };
         let (plan, is_destructive) = (&*self.plan, self.plan.is_destructive());
         if !self.is_prepared {
             let offset = plan.initial_offset.as_deref().map(|text| sql::resolve(layout, text));
             let page = sql::page(plan, layout, (None, None), (0, now.wall));
             let statements: Vec<_> = offset.into_iter().chain([page]).collect();
-            return Some(Request::Prepare(sql::encode(layout, &statements)));
+            return Some(TableRequest::Prepare(sql::encode(layout, &statements)));
         }
         let floor = self.progress.low();
         let journal_len = self.progress.journal_len() + self.unacked.awaited_bytes();
@@ -169,11 +169,11 @@ impl Table {
             if moves_floor || journal_len < journal_limit && !self.unacked.is_blocked() {
                 let is_backlog = self.page.rows >= plan.batch_size || self.page.is_cut;
                 let by_index = is_backlog && sql::can_follow_index(plan, layout);
-                self.page = Page { moves_floor, journal_limit, ..Page::default() };
+                self.page = OpenPage { moves_floor, journal_limit, ..OpenPage::default() };
                 self.blocked_since = None;
                 let range = (self.scan.cursor().or(floor), self.scan.target());
                 let page = sql::page(plan, layout, range, (plan.batch_size, now.wall));
-                return Some(Request::Page(page.into_page(layout, by_index)));
+                return Some(TableRequest::Page(page.into_page(layout, by_index)));
             }
             if !is_destructive {
                 let waited = now.mono.since(*self.blocked_since.get_or_insert(now.mono));
@@ -187,14 +187,14 @@ impl Table {
         }
         let position = (&mut self.progress, &self.watermark);
         if let Some(count) = self.audit.poll_count(now, (plan, layout), position, journal_limit) {
-            return Some(Request::Count(sql::encode(layout, &[count])));
+            return Some(TableRequest::Count(sql::encode(layout, &[count])));
         }
         self.unacked.begin_pass();
         (self.pass_began_at, self.is_full) = (now.mono, journal_len >= journal_limit);
         self.probed_at = now.mono.0.checked_sub(layout.rule.delay_ms()).map(Millis);
         let is_first =
             self.scan.is_new() && journal_len == 0 && self.progress.cursor.settled().is_none();
-        let limits = Limits {
+        let limits = HorizonLimits {
             aged: self.watermark.aged(),
             is_full: self.is_full,
             recent_rows: is_first.then(|| journal_limit / self.progress.entry_bytes() / 2),
@@ -204,13 +204,13 @@ impl Table {
         let backlog = (self.scan.is_new() || self.is_full).then_some(floor);
         let probe =
             probe::statements((plan, layout), self.scan.newest().or(floor), limits, backlog);
-        Some(Request::Probe(sql::encode(layout, &probe)))
+        Some(TableRequest::Probe(sql::encode(layout, &probe)))
     }
 
     /// Moves acked rows to the journal while that has room, and returns whether there were any. A
     /// destination that recovers can ack more rows than fit.
     pub fn take_acked(&mut self, delivered_below: impl Fn(DestId) -> BatchId) -> bool {
-        let Table { unacked, progress, page, .. } = self;
+        let PolledTableState { unacked, progress, page, .. } = self;
         let before = progress.versions_end();
         unacked.take_acked(delivered_below, |versions| {
             let used = progress.journal_len();
@@ -243,7 +243,7 @@ impl Table {
         answer: &[Rows],
         unlisted: &mut Vec<SavedTable>,
     ) {
-        let layout = match Layout::new(&self.plan, &self.name, answer) {
+        let layout = match PolledLayout::new(&self.plan, &self.name, answer) {
             Ok(layout) => layout,
             Err(refusal) => return self.handle_finding(cx, &refusal),
         };
@@ -264,7 +264,7 @@ impl Table {
             self.watermark = Watermark::new(&layout.rule);
         }
         self.progress.has_versions = layout.rule.has_versions;
-        if let Some(cause) = setback::by_definition(&mut self.progress, &layout, cx.now.wall) {
+        if let Some(cause) = rewind::by_definition(&mut self.progress, &layout, cx.now.wall) {
             self.start_over(cx, &layout, cause);
         }
         let start = self.progress.history.start().cloned();
@@ -282,7 +282,7 @@ impl Table {
 
     fn follow_renames(
         &mut self,
-        layout: &Layout,
+        layout: &PolledLayout,
         unlisted: &mut Vec<SavedTable>,
     ) -> Result<(), Finding> {
         let check = |name: &TableName, excluded: &[(u32, String)]| {
@@ -296,13 +296,13 @@ impl Table {
         let name = TableName::parse(&unlisted[index].name).unwrap_or_else(|_| self.name.clone());
         check(&name, &unlisted[index].excluded)?;
         if self.progress.identity.oid == 0 {
-            self.progress = Progress::restore(unlisted.remove(index));
+            self.progress = TableProgress::restore(unlisted.remove(index));
         }
         Ok(())
     }
 
     /// Forgets the position. The rows that follow get new ids.
-    fn start_over(&mut self, cx: &mut SourceCtx<'_>, layout: &Layout, cause: &str) {
+    fn start_over(&mut self, cx: &mut SourceCtx<'_>, layout: &PolledLayout, cause: &str) {
         let (name, history) = (&self.name, &mut self.progress.history);
         let is_unresolved = history.needs_start(self.plan.initial_offset.as_deref());
         let has_start = is_unresolved || history.start().is_some();
@@ -314,7 +314,7 @@ impl Table {
     }
 
     /// The position has moved back.
-    fn follow_setback(&mut self, cx: &mut SourceCtx<'_>, rule: &Rule) {
+    fn follow_setback(&mut self, cx: &mut SourceCtx<'_>, rule: &TrackingRule) {
         self.restart();
         (self.watermark, self.ignores_sequence) = (Watermark::new(rule), false);
         self.unacked.clear();
@@ -327,7 +327,7 @@ impl Table {
         let offset = plan.initial_offset.as_deref();
         if let Some(text) = offset.filter(|_| history.needs_start(offset)) {
             let value = answer.first().and_then(|it| it.rows.first()?.first()?.as_deref());
-            let key = Key::of([value.unwrap_or(text)]);
+            let key = CursorKey::of([value.unwrap_or(text)]);
             if key.wire_len() > MAX_KEY_BYTES {
                 return self.handle_error(
                     cx,
@@ -343,19 +343,21 @@ impl Table {
 
     pub fn handle_probe(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
         let Some(layout) = &self.layout else { return };
-        let probe = Probe::parse(layout, answer);
+        let probe = TableProbe::parse(layout, answer);
         if probe.oid != Some(layout.identity.oid) {
             return self.restart();
         }
         let keys = [&probe.horizon, &probe.top, &probe.old].into_iter().flatten();
-        if let Some(bytes) = keys.map(Key::wire_len).max().filter(|bytes| *bytes > MAX_KEY_BYTES) {
+        if let Some(bytes) =
+            keys.map(CursorKey::wire_len).max().filter(|bytes| *bytes > MAX_KEY_BYTES)
+        {
             return self.handle_error(cx, (reason::TABLE_UNREADABLE, long_key(&self.name, bytes)));
         }
         let seen = (&self.scan, std::mem::take(&mut self.has_sent), cx.now.wall);
-        match setback::by_probe(&mut self.progress, layout, &probe, seen) {
+        match rewind::by_probe(&mut self.progress, layout, &probe, seen) {
             None => {}
-            Some(Setback::StartOver(cause)) => return self.start_over(cx, &layout.clone(), cause),
-            Some(Setback::GoBack(value, cause)) => {
+            Some(Rewind::StartOver(cause)) => return self.start_over(cx, &layout.clone(), cause),
+            Some(Rewind::GoBack(value, cause)) => {
                 self.progress.go_back(value);
                 let (name, [position, _]) = (&self.name, self.progress.describe());
                 cx.warn(format!("position_reset: {name} is read from {position}, because {cause}"));
@@ -374,7 +376,7 @@ impl Table {
             self.progress.origin.is_sequence_behind = false;
         }
         self.ignores_sequence = (self.ignores_sequence || is_held)
-            && setback::is_sequence_unused(&self.progress, &probe);
+            && rewind::is_sequence_unused(&self.progress, &probe);
         self.standby.handle_probe(cx.now.mono, probe.halt, self.plan.degraded_after);
         self.watermark.handle_probe(cx.now.mono, &probe, self.is_full);
         self.scan.handle_probe(cx.now, layout, probe);
@@ -410,8 +412,8 @@ impl Table {
             }
             _ => {
                 let (name, fields) = (&self.name, (body, layout.hidden_columns()));
-                let ids = RowIds::new(&name.schema, &name.name, self.progress.history.resets);
-                self.encoder.insert(RowEncoder::new(
+                let ids = PolledRowIds::new(&name.schema, &name.name, self.progress.history.resets);
+                self.encoder.insert(PolledRowEncoder::new(
                     &self.plan,
                     layout,
                     &mut cx.batch,
@@ -433,7 +435,7 @@ impl Table {
         body: &[u8],
         unread: Option<u32>,
     ) -> Result<(), SourceError> {
-        let Table { page, progress, unacked, layout: Some(layout), .. } = self else {
+        let PolledTableState { page, progress, unacked, layout: Some(layout), .. } = self else {
             return Ok(());
         };
         page.is_cut |= !page.moves_floor
@@ -453,7 +455,7 @@ impl Table {
             return Err(SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail));
         };
         if layout.may_repeat_keys && values.next().flatten() == Some(b"t") {
-            Key::set(&mut page.repeated_key, key);
+            CursorKey::set(&mut page.repeated_key, key);
             page.is_cut = true;
             return Ok(());
         }
@@ -488,7 +490,7 @@ impl Table {
         if let Some(entry) = entry.filter(|_| !page.moves_floor && (is_sent || is_appended)) {
             cursor.record(entry);
         }
-        Key::set(if page.moves_floor { cursor.pass(1) } else { self.scan.cursor_mut() }, key);
+        CursorKey::set(if page.moves_floor { cursor.pass(1) } else { self.scan.cursor_mut() }, key);
         page.rows += 1;
         Ok(())
     }
@@ -505,14 +507,14 @@ impl Table {
         }
         let encoder = self.encoder.as_mut().ok_or_else(|| protocol("a row without columns"))?;
         let head = encoder.take_values(&body)?;
-        let version = |it: &Layout| {
+        let version = |it: &PolledLayout| {
             it.rule.version(body.get(2..).unwrap_or_default(), it.key.len(), it.hidden_columns())
         };
         self.page.version = self.layout.as_ref().map(version);
         drop(body);
         let handled = self.handle_row(batch, &head, None);
         self.page.version = None;
-        self.encoder.iter_mut().for_each(RowEncoder::forget_values);
+        self.encoder.iter_mut().for_each(PolledRowEncoder::forget_values);
         handled
     }
 
@@ -523,7 +525,7 @@ impl Table {
             return self.handle_finding(cx, &finding);
         }
         self.error = None;
-        let Page { is_cut, rows, .. } = self.page;
+        let OpenPage { is_cut, rows, .. } = self.page;
         if is_cut || rows >= self.plan.batch_size || rows > 0 && self.plan.has_short_pages() {
             return;
         }

@@ -1,9 +1,9 @@
 //! The frozen formats of a polling source: its checkpoint and its message ids.
 
-use super::catalog::Column;
-use super::key::{Key, RowIds};
-use super::origin::Wal;
-use super::progress::{self, FORMAT, Identity, Progress};
+use super::catalog::CatalogColumn;
+use super::key::{CursorKey, PolledRowIds};
+use super::origin::ProbedWal;
+use super::progress::{self, FORMAT, TableIdentity, TableProgress};
 use crate::ingest::cursor::Entry;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint};
 
@@ -17,18 +17,26 @@ fn checkpoint(version: u16, bytes: &[u8]) -> Checkpoint {
     Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })
 }
 
-fn open(version: u16, bytes: &[u8]) -> Progress {
-    Progress::restore(progress::decode(&checkpoint(version, bytes)).unwrap().remove(0))
+fn open(version: u16, bytes: &[u8]) -> TableProgress {
+    TableProgress::restore(progress::decode(&checkpoint(version, bytes)).unwrap().remove(0))
 }
 
 #[test]
 fn a_checkpoint_of_version_1_opens() {
     let mut progress = open(1, VERSION_1);
-    assert_eq!((progress.history.resets, progress.history.start()), (2, Some(&Key::of(["4"]))));
+    assert_eq!(
+        (progress.history.resets, progress.history.start()),
+        (2, Some(&CursorKey::of(["4"])))
+    );
     let key_columns = vec!["id".into()];
-    let identity =
-        Identity { system_id: 3, database: 5, oid: 7, key_columns, ..Identity::default() };
-    assert_eq!((&progress.identity, progress.low()), (&identity, Some(&Key::of(["42"]))));
+    let identity = TableIdentity {
+        system_id: 3,
+        database: 5,
+        oid: 7,
+        key_columns,
+        ..TableIdentity::default()
+    };
+    assert_eq!((&progress.identity, progress.low()), (&identity, Some(&CursorKey::of(["42"]))));
     assert_eq!([9, 8].map(|id| progress.cursor.sent_version(id, || 50)), [Some(0), None]);
     assert_eq!(progress.describe()[0], "(42) + 1 rows");
 }
@@ -36,11 +44,11 @@ fn a_checkpoint_of_version_1_opens() {
 #[test]
 fn a_checkpoint_of_version_2_is_frozen() {
     let mut progress = open(1, VERSION_1);
-    *progress.cursor.pass(3) = Some(Key::of(["45"]));
+    *progress.cursor.pass(3) = Some(CursorKey::of(["45"]));
     progress.cursor.record(Entry { value: 60, id: 8, version: 300 });
     progress.cursor.seal(0);
     progress.cursor.ack(1);
-    let wal = Wal {
+    let wal = ProbedWal {
         started: 1,
         timeline: 2,
         end: 99,
@@ -50,7 +58,9 @@ fn a_checkpoint_of_version_2_is_frozen() {
     };
     assert_eq!(progress.origin.follow(wal, (Some(60), Some(45)), false), None);
     let facts = [("attnum", "1"), ("typname", "int8")];
-    progress.origin.define(&[Column(facts.map(|(name, it)| (name.into(), it.into())).into())]);
+    progress
+        .origin
+        .define(&[CatalogColumn(facts.map(|(name, it)| (name.into(), it.into())).into())]);
     progress.excluded = vec![(2, "ssn".into())];
     let saved = vec![progress.save("s.t".into())];
     assert_eq!(FORMAT.encode(&saved, String::new()), checkpoint(2, VERSION_2));
@@ -61,7 +71,7 @@ fn a_checkpoint_of_version_2_is_frozen() {
 
 #[test]
 fn ids_are_frozen_and_depend_on_the_table() {
-    let id = |schema, table| RowIds::new(schema, table, 0).id(b"\0\0\0\x0242");
+    let id = |schema, table| PolledRowIds::new(schema, table, 0).id(b"\0\0\0\x0242");
     assert_eq!(id("public", "orders"), 0x79d045e1ae7fb6e7877fe8a65488d88b);
     assert_ne!(id("a.b", "c"), id("a", "b.c"));
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use twox_hash::XxHash3_64;
 
-use super::catalog::Layout;
-use super::key::{Key, RowIds, texts};
+use super::catalog::PolledLayout;
+use super::key::{CursorKey, PolledRowIds, texts};
 use super::sql::{self, Statement};
 use crate::config::PollPlan;
 use crate::ingest::cursor::{Cursor, Entry};
@@ -38,9 +38,9 @@ pub(super) enum Scale {
 
 /// What bounds the next horizon, apart from the rows.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Limits<'k> {
+pub(super) struct HorizonLimits<'k> {
     /// The newest value as it was a look-back ago.
-    pub aged: Option<&'k Key>,
+    pub aged: Option<&'k CursorKey>,
     /// The journal is full.
     pub is_full: bool,
     /// The table has no position. All but this many of the rows that it has count as old.
@@ -51,7 +51,7 @@ pub(super) struct Limits<'k> {
 
 /// The cursor rule for one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rule {
+pub(super) struct TrackingRule {
     pub scale: Scale,
     /// Zero if the open transactions are proof enough.
     pub look_back: Duration,
@@ -66,8 +66,8 @@ pub(super) struct Rule {
     is_rounded: bool,
 }
 
-impl Rule {
-    pub fn new(plan: &PollPlan, layout: &Layout, has_proof: bool) -> Rule {
+impl TrackingRule {
+    pub fn new(plan: &PollPlan, layout: &PolledLayout, has_proof: bool) -> TrackingRule {
         let column = layout.tracking();
         let scale = match column.text("typname") {
             "int2" | "int4" | "int8" => Scale::Integer,
@@ -78,11 +78,11 @@ impl Rule {
             _ => Scale::Other,
         };
         if plan.is_destructive() {
-            return Rule { scale, has_xmin: true, ..Rule::default() };
+            return TrackingRule { scale, has_xmin: true, ..TrackingRule::default() };
         }
         let is_used = column.is("is_increasing") && !column.is("is_written_elsewhere");
         let is_used = is_used && matches!(scale, Scale::Integer | Scale::Numeric);
-        let mut rule = Rule {
+        let mut rule = TrackingRule {
             scale,
             look_back: plan
                 .look_back
@@ -92,7 +92,7 @@ impl Rule {
             is_unique: column.is("is_unique") || layout.sequence().is_some(),
             is_rounded: column.number("atttypmod").is_some_and(|digits| digits < 6)
                 || column.text("default_value").starts_with("CURRENT_TIMESTAMP("),
-            ..Rule::default()
+            ..TrackingRule::default()
         };
         let is_coarse =
             if rule.is_time() { rule.is_rounded || !has_proof } else { !rule.is_unique };
@@ -108,13 +108,13 @@ impl Rule {
     }
 
     /// For how many milliseconds a probe can overlook a new row: the rounding of its time, and the
-    /// margin of [`Rule::readable`].
+    /// margin of [`TrackingRule::readable`].
     pub fn delay_ms(&self) -> u64 {
         if self.scale == Scale::Instant && self.is_rounded { 1500 } else { 0 }
     }
 
     /// The condition for rows that may be sent.
-    pub fn readable(&self, layout: &Layout) -> String {
+    pub fn readable(&self, layout: &PolledLayout) -> String {
         let bound = match self.scale {
             Scale::Instant if self.is_rounded => "<= now() - interval '1 second'",
             Scale::Instant => "<= now()",
@@ -125,7 +125,7 @@ impl Rule {
     }
 
     /// The condition for values that do not lie ahead, if it is exact.
-    fn reached(&self, layout: &Layout, limits: Limits<'_>) -> Option<String> {
+    fn reached(&self, layout: &PolledLayout, limits: HorizonLimits<'_>) -> Option<String> {
         if self.scale == Scale::Instant {
             return Some(self.readable(layout));
         }
@@ -135,7 +135,7 @@ impl Rule {
     }
 
     /// A subquery for the newest value that does not lie ahead.
-    pub fn newest(&self, layout: &Layout, limits: Limits<'_>) -> String {
+    pub fn newest(&self, layout: &PolledLayout, limits: HorizonLimits<'_>) -> String {
         let (value, table) = (&sql::order(layout)[0], sql::table_name(&layout.table));
         let (filter, held) = match self.reached(layout, limits) {
             Some(filter) => (filter, 0),
@@ -164,7 +164,12 @@ impl Rule {
     }
 
     /// The condition for the values that only transactions which are open now can still write.
-    pub fn passable(&self, query: &mut Statement, layout: &Layout, limits: Limits<'_>) -> String {
+    pub fn passable(
+        &self,
+        query: &mut Statement,
+        layout: &PolledLayout,
+        limits: HorizonLimits<'_>,
+    ) -> String {
         if let Some(reached) = self.reached(layout, limits).filter(|_| self.look_back.is_zero()) {
             return reached;
         }
@@ -172,7 +177,7 @@ impl Rule {
         let aged = limits.aged.and_then(|key| key.texts().into_iter().next());
         if self.is_time() {
             let (newest, margin) =
-                (self.newest(layout, Limits { recent_rows: None, ..limits }), self.margin());
+                (self.newest(layout, HorizonLimits { recent_rows: None, ..limits }), self.margin());
             let aged = aged.filter(|_| limits.is_full).map(|text| query.bind(text));
             let aged = aged.map_or("NULL".into(), |aged| match self.scale {
                 Scale::Instant => format!("{aged}::timestamptz"),
@@ -190,7 +195,7 @@ impl Rule {
         if self.look_back.is_zero() {
             format!(
                 "{value} {below} {}",
-                self.newest(layout, Limits { recent_rows: None, ..limits })
+                self.newest(layout, HorizonLimits { recent_rows: None, ..limits })
             )
         } else if limits.recent_rows.is_some() {
             format!("{value} {below} {}", self.newest(layout, limits))
@@ -200,7 +205,7 @@ impl Rule {
     }
 
     /// The condition for the times that no transaction can write which began at `start` or later.
-    pub fn before(&self, layout: &Layout, start: &str) -> String {
+    pub fn before(&self, layout: &PolledLayout, start: &str) -> String {
         let zone = match self.scale {
             Scale::Instant => "",
             _ => " AT TIME ZONE 'UTC' - interval '12 hours'",
@@ -220,7 +225,7 @@ impl Rule {
     }
 
     /// What the journal knows a row by, which stays the same when the column's type is widened.
-    fn journal_id(&self, ids: RowIds, key: &[u8]) -> u64 {
+    fn journal_id(&self, ids: PolledRowIds, key: &[u8]) -> u64 {
         if !matches!(self.scale, Scale::Date | Scale::Numeric) {
             return ids.id(key) as u64;
         }
@@ -232,15 +237,15 @@ impl Rule {
             }
             _ => {}
         }
-        ids.id(Key::of(texts.iter().map(String::as_str)).wire()) as u64
+        ids.id(CursorKey::of(texts.iter().map(String::as_str)).wire()) as u64
     }
 
     /// Looks a row up in the journal. Returns its message id, whether it is sent already, and the
     /// entry that the journal lacks for it. An update that keeps the key gets an id of its own.
     pub fn recognize(
         &self,
-        cursor: &mut Cursor<Key>,
-        (ids, key): (RowIds, &[u8]),
+        cursor: &mut Cursor<CursorKey>,
+        (ids, key): (PolledRowIds, &[u8]),
         (value, version): (i64, u64),
     ) -> (u128, bool, Option<Entry>) {
         let entry = Entry { value, id: self.journal_id(ids, key), version };
@@ -300,8 +305,8 @@ mod tests {
 
     #[test]
     fn ranks_sort_like_times_of_every_precision() {
-        let rule = Rule { scale: Scale::Local, ..Rule::default() };
-        let rank = |text| rule.rank(Key::of([text, "7"]).wire()).expect(text);
+        let rule = TrackingRule { scale: Scale::Local, ..TrackingRule::default() };
+        let rank = |text| rule.rank(CursorKey::of([text, "7"]).wire()).expect(text);
         let ascending = [
             "-infinity",
             "0044-03-15 12:00:00+00 BC",
@@ -318,8 +323,8 @@ mod tests {
 
     #[test]
     fn a_version_is_new_if_both_its_xmin_and_its_values_are() {
-        let rule = Rule { has_versions: true, has_xmin: true, ..Rule::default() };
-        let version = |xmin, value| rule.version(Key::of(["day", xmin, value]).wire(), 1, 2);
+        let rule = TrackingRule { has_versions: true, has_xmin: true, ..TrackingRule::default() };
+        let version = |xmin, value| rule.version(CursorKey::of(["day", xmin, value]).wire(), 1, 2);
         assert!(is_updated(version("1", "a"), version("2", "b")));
         assert!(!is_updated(version("1", "a"), version("2", "a")));
         assert!(!is_updated(version("1", "a"), version("1", "b")));

@@ -13,7 +13,7 @@ use crate::fanout::destinations::DestId;
 use crate::ingest::source::BatchId;
 
 /// The rows of one batch for one destination.
-struct Group {
+struct UnackedRows {
     batch: BatchId,
     /// Their entries for the journal.
     versions: Vec<u8>,
@@ -21,8 +21,8 @@ struct Group {
 }
 
 #[derive(Default)]
-struct Queue {
-    groups: VecDeque<Group>,
+struct UnackedQueue {
+    groups: VecDeque<UnackedRows>,
     /// The size of all versions, which the limit of the journal bounds (I5).
     bytes: usize,
 }
@@ -35,7 +35,7 @@ pub(super) struct Unacked {
     /// A row has become several messages. It is queued for only one of their destinations.
     pub has_split_row: bool,
     /// No queue is empty. `None` has the rows that admission has dropped.
-    queues: BTreeMap<Option<DestId>, Queue>,
+    queues: BTreeMap<Option<DestId>, UnackedQueue>,
     /// The bytes of the queues, apart from those of failing destinations if `may_defer`.
     bytes: usize,
     is_failing: bool,
@@ -82,7 +82,8 @@ impl Unacked {
     pub fn push(&mut self, dest: Option<DestId>, batch: BatchId, id: u128, version: &[u8]) {
         let queue = self.queues.entry(dest).or_default();
         let last = queue.groups.pop_back_if(|group| group.batch == batch);
-        let mut group = last.unwrap_or(Group { batch, versions: Vec::new(), ids: Vec::new() });
+        let mut group =
+            last.unwrap_or(UnackedRows { batch, versions: Vec::new(), ids: Vec::new() });
         group.versions.extend_from_slice(version);
         group.ids.push(id as u64);
         queue.groups.push_back(group);
@@ -92,7 +93,7 @@ impl Unacked {
 
     /// The oldest batch with rows for this destination.
     pub fn oldest(&self, dest: DestId) -> Option<BatchId> {
-        let batch = |queue: &Queue| Some(queue.groups.front()?.batch);
+        let batch = |queue: &UnackedQueue| Some(queue.groups.front()?.batch);
         match self.has_split_row {
             true => self.queues.values().filter_map(batch).min(),
             false => self.queues.get(&Some(dest)).and_then(batch),
@@ -107,7 +108,8 @@ impl Unacked {
     ) {
         self.queues.retain(|dest, queue| {
             let below = dest.map_or(BatchId::MAX, &delivered_below);
-            let mut is_taken = |group: &mut Group| group.batch < below && take(&group.versions);
+            let mut is_taken =
+                |group: &mut UnackedRows| group.batch < below && take(&group.versions);
             while let Some(group) = queue.groups.pop_front_if(&mut is_taken) {
                 queue.bytes -= group.versions.len();
             }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::key::Key;
-use super::probe::Probe;
-use super::tracking::Rule;
+use super::key::CursorKey;
+use super::probe::TableProbe;
+use super::tracking::TrackingRule;
 use crate::ingest::cursor::LookBack;
 use crate::time::Millis;
 
@@ -13,19 +13,19 @@ const LEAST_FOR_TIMES: Duration = Duration::from_secs(2);
 
 /// Follows the probes of one table.
 pub(super) struct Watermark {
-    seen: LookBack<Key>,
+    seen: LookBack<CursorKey>,
     /// The newest value, and when it was first seen.
-    newest: Option<(Key, Millis)>,
-    aged: Option<Key>,
+    newest: Option<(CursorKey, Millis)>,
+    aged: Option<CursorKey>,
 }
 
 impl Watermark {
-    pub fn new(rule: &Rule) -> Watermark {
+    pub fn new(rule: &TrackingRule) -> Watermark {
         let least = if rule.is_time() { LEAST_FOR_TIMES } else { Duration::ZERO };
         Watermark { seen: LookBack::new(rule.look_back.max(least)), newest: None, aged: None }
     }
 
-    pub fn aged(&self) -> Option<&Key> {
+    pub fn aged(&self) -> Option<&CursorKey> {
         self.aged.as_ref()
     }
 
@@ -36,7 +36,7 @@ impl Watermark {
 
     /// Time passes with new rows, or on a standby with the commits that it replays. For a journal
     /// that `is_full` it passes without them, unless a standby knows that it is behind.
-    pub fn handle_probe(&mut self, now: Millis, probe: &Probe, is_full: bool) {
+    pub fn handle_probe(&mut self, now: Millis, probe: &TableProbe, is_full: bool) {
         self.aged = None;
         let Some(newest) = &probe.newest else { return };
         self.newest.take_if(|(last, _)| last != newest);

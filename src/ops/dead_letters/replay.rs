@@ -17,8 +17,8 @@ use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::admission::Reason;
-use crate::fanout::dead_letter::Letter;
-use crate::fanout::ensure::{Ensure, Outcome, Recipe, TopicFacts, durability_problem};
+use crate::fanout::dead_letter::DeadLetterMessage;
+use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
 use crate::fanout::transform::UNREADABLE;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
@@ -127,7 +127,7 @@ impl LetterReplay<'_> {
             if self.progress.has(from, message.offset) || self.target.is_foreign(&message) {
                 continue;
             }
-            let letter = Letter::parse(message.payload, message.user_headers);
+            let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
             let payload = match encoded.get(&message.offset) {
                 Some(encoded) => encoded.payload.as_slice(),
                 None if letter.is_unencoded() => {
@@ -151,7 +151,7 @@ impl LetterReplay<'_> {
     /// A letter's topic and partition, or why it stays.
     async fn place(
         &mut self,
-        letter: &Letter<'_>,
+        letter: &DeadLetterMessage<'_>,
         from: u32,
     ) -> Result<Result<(TopicName, u32), String>, CommandFailure> {
         if letter.source().is_none() && self.target.is_shared {
@@ -201,7 +201,7 @@ impl LetterReplay<'_> {
             None => {
                 let (mut ensure, mut catalogue) = (Ensure::default(), None);
                 loop {
-                    let recipe = Recipe {
+                    let recipe = TopicSpec {
                         topic,
                         defaults,
                         auto_create: true,
@@ -295,7 +295,7 @@ struct Encoded {
 fn encode_refused(records: &[Record], plan: &DeliveryPlan) -> BTreeMap<u64, Encoded> {
     let mut encoded = BTreeMap::new();
     for message in records.iter().flat_map(Record::messages) {
-        let letter = Letter::parse(message.payload, message.user_headers);
+        let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
         if letter.is_unencoded()
             && let Some(payload) = letter.encoded(plan, message.origin_timestamp)
         {

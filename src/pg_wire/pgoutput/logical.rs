@@ -1,6 +1,7 @@
-//! Reads a logical message as far as its prefix, which any role chooses and need not be UTF-8.
+//! Reads a logical message as far as its prefix. Any database role can choose the prefix, so it
+//! need not be valid UTF-8.
 
-use super::{DecodeError, Message, failed, flag, lsn};
+use super::{DecodeError, Message, decode_error, flag, lsn};
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::lsn::Lsn;
 use crate::pg_wire::reader::{Reader, wide};
@@ -9,7 +10,7 @@ use crate::pg_wire::reader::{Reader, wide};
 #[derive(Clone, Copy)]
 pub(crate) struct LogicalHead<'a> {
     pub is_transactional: bool,
-    /// The end of the message's WAL record, which the function returned.
+    /// The end of the message's WAL record, which is also what `pg_logical_emit_message` returned.
     pub lsn: Lsn,
     pub prefix: &'a [u8],
     data: &'a [u8],
@@ -17,7 +18,8 @@ pub(crate) struct LogicalHead<'a> {
 }
 
 impl<'a> LogicalHead<'a> {
-    /// `None` for another message, and for one that is cut before the end of its prefix.
+    /// Parses the start of `data`. Returns `None` if it is not a logical message, or ends before
+    /// the prefix does.
     pub fn read(data: &'a [u8]) -> Option<LogicalHead<'a>> {
         let mut rest = Reader::new(data);
         rest.u8("tag").ok().filter(|tag| *tag == b'M')?;
@@ -30,7 +32,7 @@ impl<'a> LogicalHead<'a> {
         })
     }
 
-    /// The content of a whole message.
+    /// The message's content. It fails if `data` did not hold the whole message.
     pub fn content(&self) -> Result<&'a [u8], DecodeError> {
         let mut reader = self.rest;
         let mut read = || -> Result<&'a [u8], PgWireError> {
@@ -38,7 +40,7 @@ impl<'a> LogicalHead<'a> {
             let content = reader.take(wide(length), "message's content")?;
             reader.end("message").map(|()| content)
         };
-        read().map_err(|problem| failed(self.data, reader, problem))
+        read().map_err(|problem| decode_error(self.data, reader, problem))
     }
 }
 

@@ -13,7 +13,7 @@ pub enum Message<'a> {
     Begin {
         /// The LSN of the commit record.
         final_lsn: Lsn,
-        /// When it was committed.
+        /// The time of the commit.
         commit_time: i64,
         /// The transaction id.
         xid: u32,
@@ -24,7 +24,7 @@ pub enum Message<'a> {
         commit_lsn: Lsn,
         /// The end of the commit record, which is the position to confirm.
         end_lsn: Lsn,
-        /// When it was committed.
+        /// The time of the commit.
         commit_time: i64,
     },
     /// The transaction was replicated from another server.
@@ -36,36 +36,36 @@ pub enum Message<'a> {
     },
     /// A relation's schema for the changes that follow.
     Relation {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
-        /// The description.
+        /// The relation's name and columns.
         relation: RelationBody<'a>,
     },
     /// Name of a type that is not builtin.
     Type {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
         /// The type's OID.
         id: u32,
-        /// Its schema; empty stands for `pg_catalog`.
+        /// The type's schema. An empty string stands for `pg_catalog`.
         namespace: &'a str,
         /// The type's name; for a domain, the name of its base type.
         name: &'a str,
     },
     /// A new row.
     Insert {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
-        /// Its table.
+        /// The OID of the row's table.
         relation: u32,
-        /// The row.
+        /// The inserted row.
         new: Tuple<'a>,
     },
     /// A changed row.
     Update {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
-        /// Its table.
+        /// The OID of the row's table.
         relation: u32,
         /// The old row, as far as the replica identity provides it.
         old: Option<(OldKind, Tuple<'a>)>,
@@ -74,9 +74,9 @@ pub enum Message<'a> {
     },
     /// A removed row.
     Delete {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
-        /// Its table.
+        /// The OID of the row's table.
         relation: u32,
         /// Whether `old` is the key or the full row.
         kind: OldKind,
@@ -85,31 +85,31 @@ pub enum Message<'a> {
     },
     /// Truncated tables.
     Truncate {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
-        /// The tables.
+        /// The OIDs of the truncated tables.
         relations: RelationIds<'a>,
-        /// Tables that reference them were truncated too.
+        /// Whether the statement had CASCADE, which also truncates referencing tables.
         cascade: bool,
-        /// Their sequences were restarted.
+        /// Whether the statement had RESTART IDENTITY, which resets the tables' sequences.
         restart_identity: bool,
     },
     /// A message of `pg_logical_emit_message`.
     Logical {
-        /// The transaction, in a stream.
+        /// The transaction id, which is present only inside a streamed block.
         xid: Option<u32>,
         /// Whether the message is part of its transaction. Otherwise it is never rolled back.
         transactional: bool,
-        /// Its position.
+        /// The WAL position of the message.
         lsn: Lsn,
         /// The prefix, which identifies the intended reader.
         prefix: &'a str,
-        /// The content.
+        /// The bytes that the application emitted.
         content: &'a [u8],
     },
     /// The start of a streamed block of an in-progress transaction.
     StreamStart {
-        /// The transaction.
+        /// The id of the top-level transaction.
         xid: u32,
         /// Whether this is the transaction's first block.
         first: bool,
@@ -118,25 +118,25 @@ pub enum Message<'a> {
     StreamStop,
     /// A streamed transaction committed.
     StreamCommit {
-        /// The transaction.
+        /// The id of the top-level transaction.
         xid: u32,
         /// The LSN of the commit record.
         commit_lsn: Lsn,
         /// The end of the commit record.
         end_lsn: Lsn,
-        /// When it was committed.
+        /// The time of the commit.
         commit_time: i64,
     },
     /// A streamed transaction, or one of its subtransactions, aborted.
     StreamAbort {
-        /// The transaction.
+        /// The id of the top-level transaction.
         xid: u32,
         /// The subtransaction; equal to `xid` if the whole transaction aborted.
         subxid: u32,
         /// The LSN and time of the abort, with `streaming = parallel`.
         abort: Option<(Lsn, i64)>,
     },
-    /// A transaction begins that ends with [`Message::Prepare`].
+    /// The start of a two-phase transaction, which ends with [`Message::Prepare`].
     BeginPrepare(Prepared<'a>),
     /// The transaction was prepared.
     Prepare(Prepared<'a>),
@@ -157,22 +157,22 @@ pub enum Message<'a> {
 /// A step of a two-phase commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prepared<'a> {
-    /// The step's record.
+    /// The LSN of the WAL record for this step.
     pub lsn: Lsn,
-    /// The end of that record.
+    /// The end of the WAL record for this step.
     pub end_lsn: Lsn,
     /// The time of the step; for a rollback, the time of the prepare.
     pub time: i64,
-    /// The transaction.
+    /// The id of the top-level transaction.
     pub xid: u32,
-    /// Name under which it was prepared.
+    /// The global identifier that PREPARE TRANSACTION gave the transaction.
     pub gid: &'a str,
 }
 
 /// How much of the old row the server sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldKind {
-    /// Columns of the replica identity; the others read null.
+    /// Only the columns of the replica identity. The other columns are sent as NULL.
     Key,
     /// The full row.
     Full,

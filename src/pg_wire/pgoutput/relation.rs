@@ -4,16 +4,16 @@
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
-use super::unknown;
+use super::unexpected_byte;
 
 /// The description of a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelationBody<'a> {
     /// The relation's OID.
     pub id: u32,
-    /// Its schema; empty stands for `pg_catalog`.
+    /// The relation's schema. An empty string stands for `pg_catalog`.
     pub namespace: &'a str,
-    /// Its name, without quotes.
+    /// The relation's name, without quotes.
     pub name: &'a str,
     /// Replica identity: `d`efault, `n`othing, `f`ull or `i`ndex.
     pub identity: u8,
@@ -23,13 +23,13 @@ pub struct RelationBody<'a> {
 /// One column of a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ColumnInfo<'a> {
-    /// Part of the replica identity.
+    /// Whether the column is part of the replica identity.
     pub key: bool,
-    /// Its name, without quotes.
+    /// The column's name, without quotes.
     pub name: &'a str,
     /// The OID of the column's type.
     pub type_oid: u32,
-    /// Length, precision or -1.
+    /// The type modifier, such as a length or a precision, or -1 if there is none.
     pub type_modifier: i32,
 }
 
@@ -40,7 +40,7 @@ impl<'a> RelationBody<'a> {
         let name = reader.text("relation's name")?;
         let identity = reader.u8("replica identity")?;
         if !matches!(identity, b'd' | b'n' | b'f' | b'i') {
-            return Err(unknown("replica identity", identity, "'d', 'n', 'f' or 'i'"));
+            return Err(unexpected_byte("replica identity", identity, "'d', 'n', 'f' or 'i'"));
         }
         let left = reader.u16("number of columns")?;
         let columns = Columns { reader: *reader, left };
@@ -50,7 +50,7 @@ impl<'a> RelationBody<'a> {
         Ok(RelationBody { id, namespace, name, identity, columns })
     }
 
-    /// Its columns, in the order of a row's values.
+    /// The relation's columns, in the order of a row's values.
     pub fn columns(&self) -> Columns<'a> {
         self.columns
     }

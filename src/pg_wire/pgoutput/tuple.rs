@@ -11,10 +11,10 @@
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
-/// Kind and length in front of a value.
-const VALUE_HEAD: usize = 5;
+/// The size of the kind byte and the length field that precede a value.
+const VALUE_HEADER_LEN: usize = 5;
 /// The most capacity that a builder keeps between rows, in bytes.
-const KEPT: usize = 1 << 20;
+const MAX_KEPT_CAPACITY: usize = 1 << 20;
 
 /// One value of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,13 +23,13 @@ pub enum Column<'a> {
     Null,
     /// An unchanged TOAST value that the server did not send. It is not NULL.
     Unchanged,
-    /// The server's text, in the encoding of the session.
+    /// The value in text format, in the session's client encoding.
     Text(&'a [u8]),
     /// The type's binary form.
     Binary(&'a [u8]),
 }
 
-/// A row. Copying it copies a pointer.
+/// A row in `pgoutput` format. It borrows its bytes, so it is cheap to copy.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuple<'a> {
     count: u16,
@@ -42,9 +42,9 @@ impl<'a> Tuple<'a> {
     pub(super) fn read(reader: &mut Reader<'a>) -> Result<Tuple<'a>, PgWireError> {
         let count = reader.u16("number of columns")?;
         // A scan without error details is several times faster, so try it first.
-        match behind(count.into(), reader.rest()) {
-            Some(behind) => {
-                let length = reader.rest().len().saturating_sub(behind.len());
+        match skip_columns(count.into(), reader.rest()) {
+            Some(after) => {
+                let length = reader.rest().len().saturating_sub(after.len());
                 Ok(Tuple { count, columns: reader.take(length, "columns")? })
             }
             None => Tuple::read_slowly(reader, count),
@@ -53,10 +53,10 @@ impl<'a> Tuple<'a> {
 
     /// Reads exactly one row; `None` if it is invalid or has trailing bytes.
     #[inline]
-    pub(super) fn whole(bytes: &'a [u8]) -> Option<Tuple<'a>> {
+    pub(super) fn read_exact(bytes: &'a [u8]) -> Option<Tuple<'a>> {
         let (count, columns) = bytes.split_first_chunk()?;
         let count = u16::from_be_bytes(*count);
-        behind(count.into(), columns)?.is_empty().then_some(Tuple { count, columns })
+        skip_columns(count.into(), columns)?.is_empty().then_some(Tuple { count, columns })
     }
 
     #[cold]
@@ -70,7 +70,11 @@ impl<'a> Tuple<'a> {
                 }
                 b'n' | b'u' => {}
                 kind => {
-                    return Err(super::unknown("kind of column", kind, "'n', 'u', 't' or 'b'"));
+                    return Err(super::unexpected_byte(
+                        "kind of column",
+                        kind,
+                        "'n', 'u', 't' or 'b'",
+                    ));
                 }
             }
         }
@@ -89,7 +93,7 @@ impl<'a> Tuple<'a> {
         self.count == 0
     }
 
-    /// Its values in the order of the relation's columns.
+    /// The row's values, in the order of the relation's columns.
     #[inline]
     pub fn iter(&self) -> TupleColumns<'a> {
         TupleColumns { rest: self.columns }
@@ -105,8 +109,8 @@ impl<'a> Tuple<'a> {
     #[inline(always)]
     pub fn two_texts(&self, first: usize, last: usize) -> Option<[&'a [u8]; 2]> {
         let between = last.checked_sub(first)?.checked_sub(1)?;
-        let (one, rest) = text_of(behind(first, self.columns)?)?;
-        Some([one, text_of(behind(between, rest)?)?.0])
+        let (one, rest) = split_text(skip_columns(first, self.columns)?)?;
+        Some([one, split_text(skip_columns(between, rest)?)?.0])
     }
 
     /// The columns in wire format, without the leading count.
@@ -117,26 +121,26 @@ impl<'a> Tuple<'a> {
 
 /// Skips `count` columns; `None` if one is malformed.
 #[inline(always)]
-fn behind(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
+fn skip_columns(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
     for _ in 0..count {
-        rest = behind_one(rest)?;
+        rest = skip_column(rest)?;
     }
     Some(rest)
 }
 
 /// Skips one column; `None` if it is malformed.
 #[inline(always)]
-fn behind_one(columns: &[u8]) -> Option<&[u8]> {
-    match text_of(columns) {
+fn skip_column(columns: &[u8]) -> Option<&[u8]> {
+    match split_text(columns) {
         Some((_, after)) => Some(after),
-        None => other_of(columns).map(|(_, after)| after),
+        None => split_non_text(columns).map(|(_, after)| after),
     }
 }
 
 /// Splits off the first column if it is text, which is the common case.
 #[inline(always)]
-fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
-    let ([b't', length @ ..], after) = columns.split_first_chunk::<VALUE_HEAD>()? else {
+fn split_text(columns: &[u8]) -> Option<(&[u8], &[u8])> {
+    let ([b't', length @ ..], after) = columns.split_first_chunk::<VALUE_HEADER_LEN>()? else {
         return None;
     };
     after.split_at_checked(wide(u32::from_be_bytes(*length)))
@@ -144,7 +148,7 @@ fn text_of(columns: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Splits off the first column if it is not text.
 #[inline(always)]
-fn other_of(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
+fn split_non_text(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
     std::hint::cold_path();
     match columns.split_first()? {
         (b'n', after) => Some((Column::Null, after)),
@@ -182,10 +186,11 @@ pub struct TupleColumns<'a> {
 }
 
 impl<'a> TupleColumns<'a> {
-    /// The `N` bytes at the start of the next value, if it has data and the row is long enough.
+    /// The first `N` bytes from the start of the next value's data, if the row has that many left.
+    /// They may reach beyond the value, so that a short one can be copied as a fixed-size block.
     #[inline(always)]
     pub fn peek<const N: usize>(&self) -> Option<&'a [u8; N]> {
-        self.rest.get(VALUE_HEAD..)?.first_chunk()
+        self.rest.get(VALUE_HEADER_LEN..)?.first_chunk()
     }
 }
 
@@ -194,17 +199,17 @@ impl<'a> Iterator for TupleColumns<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Column<'a>> {
-        let column;
-        (column, self.rest) = match text_of(self.rest) {
+        let (column, rest) = match split_text(self.rest) {
             Some((text, rest)) => (Column::Text(text), rest),
-            None => other_of(self.rest)?,
+            None => split_non_text(self.rest)?,
         };
+        self.rest = rest;
         Some(column)
     }
 
     #[inline(always)]
     fn nth(&mut self, n: usize) -> Option<Column<'a>> {
-        self.rest = behind(n, self.rest).unwrap_or_default();
+        self.rest = skip_columns(n, self.rest).unwrap_or_default();
         self.next()
     }
 }
@@ -230,11 +235,12 @@ impl TupleBuilder {
     /// Starts a new row, and keeps enough capacity for a typical one.
     pub fn clear(&mut self) {
         self.columns.clear();
-        self.columns.shrink_to(KEPT);
+        self.columns.shrink_to(MAX_KEPT_CAPACITY);
         self.count = 0;
     }
 
-    /// Starts a new row of at most `bytes`, so that a large one does not grow by doubling.
+    /// Starts a new row and reserves `bytes` for it, so that a large row is not copied repeatedly
+    /// as it grows.
     pub(crate) fn clear_for(&mut self, bytes: usize) {
         self.clear();
         self.columns.reserve(bytes);
@@ -242,12 +248,12 @@ impl TupleBuilder {
 
     /// Adds a NULL.
     pub fn null(&mut self) -> Result<(), Full> {
-        self.mark(b'n')
+        self.push_kind(b'n')
     }
 
-    /// Adds a value that the server did not send.
+    /// Adds an unchanged TOAST value, which the server does not send.
     pub fn unchanged(&mut self) -> Result<(), Full> {
-        self.mark(b'u')
+        self.push_kind(b'u')
     }
 
     /// Adds a value in text form.
@@ -275,7 +281,7 @@ impl TupleBuilder {
         }
     }
 
-    /// The row so far.
+    /// The row that has been built so far.
     pub fn tuple(&self) -> Tuple<'_> {
         Tuple { count: self.count, columns: &self.columns }
     }
@@ -286,7 +292,7 @@ impl TupleBuilder {
         out.extend_from_slice(&self.columns);
     }
 
-    fn mark(&mut self, kind: u8) -> Result<(), Full> {
+    fn push_kind(&mut self, kind: u8) -> Result<(), Full> {
         self.count = self.count.checked_add(1).ok_or(Full)?;
         self.columns.push(kind);
         Ok(())
@@ -295,7 +301,7 @@ impl TupleBuilder {
     /// Adds a value. If it is too long, the row stays unchanged.
     fn value(&mut self, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Full> {
         let before = self.columns.len();
-        self.mark(kind)?;
+        self.push_kind(kind)?;
         self.columns.extend_from_slice(&[0; 4]);
         let start = self.columns.len();
         write(&mut self.columns);

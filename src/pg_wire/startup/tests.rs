@@ -45,13 +45,13 @@ fn config() -> StartupConfig {
     }
 }
 
-fn with(ssl: SslWish, channel_binding: ChannelBinding) -> Startup {
+fn with(ssl: StartupSslMode, channel_binding: ChannelBinding) -> Startup {
     Startup::new(StartupConfig { ssl, channel_binding, ..config() })
 }
 
 /// Past the handshake, with a certificate hash of `end_point`.
 fn over_tls(channel_binding: ChannelBinding, end_point: Option<&[u8]>) -> Startup {
-    let mut startup = with(SslWish::Require, channel_binding);
+    let mut startup = with(StartupSslMode::Require, channel_binding);
     assert_eq!(startup.begin(), Step::Send(b"\0\0\0\x08\x04\xd2\x16\x2f".to_vec()));
     assert_eq!(startup.ssl_answer(b'S', false), Ok(Step::StartTls));
     sent(Ok(startup.tls_ready(end_point.map(<[u8]>::to_vec))));
@@ -59,7 +59,7 @@ fn over_tls(channel_binding: ChannelBinding, end_point: Option<&[u8]>) -> Startu
 }
 
 fn plain(channel_binding: ChannelBinding) -> Startup {
-    let mut startup = with(SslWish::Disable, channel_binding);
+    let mut startup = with(StartupSslMode::Disable, channel_binding);
     sent(Ok(startup.begin()));
     startup
 }
@@ -276,9 +276,9 @@ fn require_accepts_nothing_but_tls() {
         startup.begin();
         startup
     };
-    let no_tls = begun(SslWish::Require).ssl_answer(b'N', false);
+    let no_tls = begun(StartupSslMode::Require).ssl_answer(b'N', false);
     assert_eq!(no_tls, Err(StartupError::TlsRefused { earlier: None }));
-    for ssl in [SslWish::Prefer, SslWish::Require] {
+    for ssl in [StartupSslMode::Prefer, StartupSslMode::Require] {
         for byte in [b'S', b'N'] {
             assert_eq!(begun(ssl).ssl_answer(byte, true), Err(StartupError::Injected));
         }
@@ -290,15 +290,15 @@ fn require_accepts_nothing_but_tls() {
         let other = begun(ssl).ssl_answer(b'H', true);
         assert_eq!(other, Err(StartupError::NotPostgres { seen: b'H' }));
     }
-    assert!(begun(SslWish::Require).message(b'R', OFFER).is_err(), "before TLS");
-    let failed = begun(SslWish::Require).tls_failed("bad certificate").unwrap_err();
+    assert!(begun(StartupSslMode::Require).message(b'R', OFFER).is_err(), "before TLS");
+    let failed = begun(StartupSslMode::Require).tls_failed("bad certificate").unwrap_err();
     assert_eq!(failed.to_string(), "TLS failed: bad certificate");
-    assert_eq!(with(SslWish::Direct, ChannelBinding::Prefer).begin(), Step::StartTls);
+    assert_eq!(with(StartupSslMode::Direct, ChannelBinding::Prefer).begin(), Step::StartTls);
 }
 
 #[test]
 fn prefer_goes_on_without_tls_where_the_server_has_none() {
-    let mut startup = with(SslWish::Prefer, ChannelBinding::Prefer);
+    let mut startup = with(StartupSslMode::Prefer, ChannelBinding::Prefer);
     startup.begin();
     let bytes = sent(startup.ssl_answer(b'N', false));
     assert!(bytes[4..].starts_with(b"\0\x03\0\0user\0"));
@@ -308,7 +308,7 @@ fn prefer_goes_on_without_tls_where_the_server_has_none() {
 
 #[test]
 fn prefer_and_allow_try_the_other_way_once() {
-    let mut startup = with(SslWish::Prefer, ChannelBinding::Prefer);
+    let mut startup = with(StartupSslMode::Prefer, ChannelBinding::Prefer);
     startup.begin();
     startup.ssl_answer(b'S', false).unwrap();
     startup.tls_ready(None);
@@ -318,7 +318,7 @@ fn prefer_and_allow_try_the_other_way_once() {
     let refused = startup.message(b'E', NOT_LET_IN).unwrap_err().to_string();
     assert!(refused.contains("28000") && refused.contains("before that, with TLS: FATAL 28P01"));
 
-    let mut startup = with(SslWish::Allow, ChannelBinding::Prefer);
+    let mut startup = with(StartupSslMode::Allow, ChannelBinding::Prefer);
     assert!(sent(Ok(startup.begin()))[4..].starts_with(b"\0\x03\0\0"));
     let again = startup.message(b'E', NOT_LET_IN);
     assert_eq!(again, Ok(Step::Reconnect { with_tls: true }));
@@ -326,7 +326,7 @@ fn prefer_and_allow_try_the_other_way_once() {
     let refused = startup.ssl_answer(b'N', false).unwrap_err().to_string();
     assert!(refused.contains("before that, without TLS: FATAL 28000"), "{refused}");
 
-    let mut startup = with(SslWish::Prefer, ChannelBinding::Prefer);
+    let mut startup = with(StartupSslMode::Prefer, ChannelBinding::Prefer);
     startup.begin();
     startup.ssl_answer(b'S', false).unwrap();
     assert_eq!(startup.tls_failed("alert 40"), Ok(Step::Reconnect { with_tls: false }));
@@ -337,7 +337,7 @@ fn prefer_and_allow_try_the_other_way_once() {
 
 #[test]
 fn a_server_without_room_is_not_asked_twice() {
-    for (ssl, code) in [(SslWish::Allow, "57P03"), (SslWish::Allow, "53300")] {
+    for (ssl, code) in [(StartupSslMode::Allow, "57P03"), (StartupSslMode::Allow, "53300")] {
         let mut startup = with(ssl, ChannelBinding::Prefer);
         startup.begin();
         let body = format!("SFATAL\0VFATAL\0C{code}\0Mno\0\0");
@@ -345,7 +345,7 @@ fn a_server_without_room_is_not_asked_twice() {
         assert!(matches!(refused, Err(StartupError::Refused { .. })), "{refused:?}");
     }
     // No second attempt after the login either: the database is missing with or without TLS.
-    let mut startup = with(SslWish::Allow, ChannelBinding::Prefer);
+    let mut startup = with(StartupSslMode::Allow, ChannelBinding::Prefer);
     startup.begin();
     startup.message(b'R', b"\0\0\0\0").unwrap();
     assert!(startup.message(b'E', NO_DATABASE).is_err());
@@ -431,8 +431,8 @@ proptest! {
         binding in 0..3_usize,
         steps in vec((0..9_u8, any::<u8>(), vec(any::<u8>(), 0..40), 0..14_usize), 0..12),
     ) {
-        let ssl = [SslWish::Disable, SslWish::Allow, SslWish::Prefer, SslWish::Require,
-            SslWish::Direct][ssl];
+        let ssl = [StartupSslMode::Disable, StartupSslMode::Allow, StartupSslMode::Prefer,
+            StartupSslMode::Require, StartupSslMode::Direct][ssl];
         let binding =
             [ChannelBinding::Disable, ChannelBinding::Prefer, ChannelBinding::Require][binding];
         let mut startup = with(ssl, binding);

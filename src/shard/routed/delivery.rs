@@ -1,14 +1,14 @@
-//! The destination side of a routed feed: it sends sealed batches, takes their replies, and keeps
-//! the counters and the condition that are saved or shown. It never calls the source.
+//! The destination side of a routed feed. It sends sealed batches, handles the replies, and keeps
+//! the counters and errors for the state file and for status. It never calls the source.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::offsets;
-use super::sender::{self, Sender};
+use super::sender::{self, RequestSender};
 use crate::commit::barrier::Barrier;
 use crate::config::DeliveryPlan;
-use crate::fanout::producer::exactly_once::{ExactlyOnce, Offsets};
+use crate::fanout::producer::exactly_once::{ExactlyOnce, ReadBackOffsets};
 use crate::fanout::producer::{Notice, Producer, Token};
 use crate::iggy_wire::Reply;
 use crate::shard::cluster::rotation::Dialer;
@@ -19,96 +19,104 @@ use crate::statefile::routed::{DeliveryState, RoutedState, record_destination};
 use crate::status::reason;
 use crate::time::Millis;
 
-/// How long status shows that messages may have been repeated.
-const DOUBT_SHOWN: Duration = Duration::from_secs(3600);
+/// How long status keeps showing the note that messages may have been repeated.
+const POSSIBLE_REPEATS_SHOWN: Duration = Duration::from_secs(3600);
 
-/// Everything between a sealed batch and its ack.
-pub(super) struct Delivery {
+/// The state of a feed's batches from the moment they are sealed until they are acked and saved.
+pub(super) struct FeedDelivery {
     pub plan: Arc<DeliveryPlan>,
     pub producer: Producer,
     pub barrier: Barrier,
     pub state: DeliveryState,
-    sender: Sender,
-    /// The source has a position, so the feed has an entry in the state file.
-    has_entry: bool,
+    sender: RequestSender,
+    /// Whether the feed has an entry in the state file, which it gets once its source has a
+    /// position.
+    has_state_entry: bool,
     last_error: String,
-    /// Nothing is sent until this generation is on disk.
+    /// Nothing is sent until the save with this generation is on disk.
     awaited_save: Option<u64>,
-    /// The latest reason for possible repeats, and its time.
-    doubt: Option<(Millis, String)>,
+    /// When and why `exactly_once` last could not rule out that messages were repeated.
+    possible_repeats: Option<(Millis, String)>,
 }
 
-impl Delivery {
+impl FeedDelivery {
     pub fn new(
         ctx: &mut Ctx<'_>,
         plan: Arc<DeliveryPlan>,
         dialer: Dialer,
         saved: Option<DeliveryState>,
-    ) -> Delivery {
+    ) -> FeedDelivery {
         let mut producer = Producer::with_plan(plan.clone());
         producer.start(ctx.now.mono);
-        let sender = Sender::new(ctx, dialer, &plan);
-        Delivery {
+        let sender = RequestSender::new(ctx, dialer, &plan);
+        FeedDelivery {
             plan,
             producer,
             barrier: Barrier::new(ctx.now.mono),
-            has_entry: saved.is_some(),
+            has_state_entry: saved.is_some(),
             state: saved.unwrap_or_default(),
             sender,
             last_error: String::new(),
             awaited_save: None,
-            doubt: None,
+            possible_repeats: None,
         }
     }
 
-    /// Starts `exactly_once` if the plan has it, from the saved `entry` if that still applies.
+    /// Enables `exactly_once` if the plan asks for it. It continues from the offsets in the saved
+    /// `entry`, unless those belong to another checkpoint or configuration.
     pub fn restore_offsets(&mut self, ctx: &mut Ctx<'_>, entry: Option<&RoutedState>) {
-        let saved =
-            entry.filter(|_| self.has_entry).and_then(|it| offsets::decode(it, &self.state));
+        let saved = entry
+            .filter(|_| self.has_state_entry)
+            .and_then(|entry| offsets::decode(entry, &self.state));
         let Some(scope) = self.plan.exactly_once else {
-            // The offsets would not account for what is sent without the key.
+            // `exactly_once` was turned off. Remove its saved offsets before the first send,
+            // because they would not account for the messages sent from now on.
             self.awaited_save = saved.map(|_| self.save_now(ctx));
             return;
         };
         let offsets = match saved.filter(|(saved, _)| *saved == scope) {
             Some((_, offsets)) => offsets,
             None => {
-                if self.has_entry && !self.state.clean_stop {
+                if self.has_state_entry && !self.state.clean_stop {
                     let why = "the last run had other settings, and no orderly stop";
-                    self.report_doubt(ctx, why.to_owned());
+                    self.report_possible_repeats(ctx, why.to_owned());
                 }
-                Offsets { tag: ctx.rng.u64(..), ..Offsets::default() }
+                ReadBackOffsets { tag: ctx.rng.u64(..), ..ReadBackOffsets::default() }
             }
         };
-        self.producer.once = Some(Box::new(ExactlyOnce::new(ctx.now.mono, offsets)));
+        self.producer.exactly_once = Some(Box::new(ExactlyOnce::new(ctx.now.mono, offsets)));
     }
 
-    /// A save begins. Returns the entry of `exactly_once`.
+    /// Tells `exactly_once` that a save begins, and returns the state-file entry with its offsets.
     pub fn offsets(&mut self) -> Option<RoutedState> {
-        let once = self.producer.once.as_mut().filter(|_| self.has_entry)?;
-        let saved = once.begin_save(self.state.clean_stop);
+        let exactly_once = self.producer.exactly_once.as_mut().filter(|_| self.has_state_entry)?;
+        let saved = exactly_once.begin_save(self.state.clean_stop);
         Some(offsets::encode(self.plan.exactly_once?, &saved, &self.state))
     }
 
-    /// Why messages may have been repeated lately.
-    pub fn doubt(&self, now: Millis) -> Option<&str> {
-        let recent = self.doubt.as_ref().filter(|(at, _)| now.since(*at) < DOUBT_SHOWN);
+    /// The reason why messages may have been repeated within the last [`POSSIBLE_REPEATS_SHOWN`],
+    /// if any.
+    pub fn possible_repeats(&self, now: Millis) -> Option<&str> {
+        let recent = self
+            .possible_repeats
+            .as_ref()
+            .filter(|(at, _)| now.since(*at) < POSSIBLE_REPEATS_SHOWN);
         recent.map(|(_, why)| why.as_str())
     }
 
-    /// The source's position may move back.
+    /// Starts a new epoch, which allows the source's position to move backwards.
     pub fn begin_epoch(&mut self, ctx: &mut Ctx<'_>) {
         self.state.epoch += 1;
         self.state.counters.resets += 1;
         let batches = self.producer.batches() + u64::from(self.producer.open_messages() > 0);
         let is_pending = !self.producer.is_empty();
-        if let Some(once) = &mut self.producer.once {
-            once.renew(ctx.rng.u64(..), batches, is_pending);
+        if let Some(exactly_once) = &mut self.producer.exactly_once {
+            exactly_once.renew(ctx.rng.u64(..), batches, is_pending);
         }
     }
 
-    pub fn has_entry(&self) -> bool {
-        self.has_entry
+    pub fn has_state_entry(&self) -> bool {
+        self.has_state_entry
     }
 
     pub fn last_error(&self) -> &str {
@@ -119,24 +127,30 @@ impl Delivery {
         self.sender.unreachable()
     }
 
-    /// Since when no connection is up.
+    /// The time since which no connection to the destination cluster has been up.
     pub fn down_since(&self) -> Option<Millis> {
         self.sender.down_since
     }
 
-    /// Why the cluster, or the primary of a partition, cannot be reached.
-    pub fn obstacle(&self) -> Option<&ConnFailure> {
+    /// The error that keeps the feed from reaching the destination cluster, or the primary of one
+    /// of its partitions.
+    pub fn connection_error(&self) -> Option<&ConnFailure> {
         self.unreachable().or(self.sender.no_primary())
     }
 
-    /// When the next request is due. An overdue one waits for the dial or for room on the path.
+    /// The time at which the next request is due. A request that is overdue sets no timer while it
+    /// waits for a connection or for pacing, because those events give the feed a turn.
     pub fn wake_at(&self, now: Millis) -> Option<Millis> {
         let due = self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none());
-        let once = self.producer.once.as_ref().and_then(|once| once.wake_at(now));
-        due.into_iter().chain(once).filter(|at| *at > now || !self.sender.waits_for_path).min()
+        let exactly_once = self.producer.exactly_once.as_ref().and_then(|state| state.wake_at(now));
+        due.into_iter()
+            .chain(exactly_once)
+            .filter(|at| *at > now || !self.sender.waits_for_path)
+            .min()
     }
 
-    /// Makes the requests that are due, if `may_send`. Nothing is sent while saves fail.
+    /// Sends the producer's requests that are due, if `may_send`. Nothing is sent while saves fail,
+    /// because a restart would repeat all of it.
     pub fn send(&mut self, ctx: &mut Ctx<'_>, may_send: bool) {
         self.producer.is_warm(ctx.now.mono);
         self.producer.handle_timeout(ctx.now.mono);
@@ -144,28 +158,30 @@ impl Delivery {
         self.awaited_save.take_if(|generation| ctx.lane.reached(*generation));
         let may_send = may_send && !ctx.lane.failing() && self.awaited_save.is_none();
         self.sender.send(ctx, &mut self.producer, may_send);
-        self.follow_exactly_once(ctx);
+        self.perform_exactly_once_requests(ctx);
     }
 
-    /// Carries out what `exactly_once` has decided.
-    fn follow_exactly_once(&mut self, ctx: &mut Ctx<'_>) {
+    /// Performs what `exactly_once` asks for: saves its offsets, counts the messages that it found
+    /// already delivered, and reports possible repeats.
+    fn perform_exactly_once_requests(&mut self, ctx: &mut Ctx<'_>) {
         let batches = self.producer.batches();
-        let Some(once) = &mut self.producer.once else { return };
-        once.handle_timeout(ctx.now.mono, self.barrier.acked(), batches);
-        let (skipped, mut doubts) = (once.take_skipped(), once.take_doubts());
-        if once.take_save_request() && (self.has_entry || batches > 0) {
+        let Some(exactly_once) = &mut self.producer.exactly_once else { return };
+        exactly_once.handle_timeout(ctx.now.mono, self.barrier.acked(), batches);
+        let (skipped, mut doubts) = (exactly_once.take_skipped(), exactly_once.take_doubts());
+        if exactly_once.take_save_request() && (self.has_state_entry || batches > 0) {
             self.save_now(ctx);
         }
         self.state.counters.messages += skipped.unwrap_or(0);
-        // No ack follows that would bring the next turn.
+        // Messages that were found at the destination get no ack, so request a turn to move the
+        // barrier past them.
         ctx.wake(skipped.map(|_| ctx.now.mono));
         doubts.dedup();
-        doubts.into_iter().for_each(|why| self.report_doubt(ctx, why));
+        doubts.into_iter().for_each(|why| self.report_possible_repeats(ctx, why));
     }
 
-    fn report_doubt(&mut self, ctx: &mut Ctx<'_>, why: String) {
+    fn report_possible_repeats(&mut self, ctx: &mut Ctx<'_>, why: String) {
         self.log(ctx, true, format!("{}: {why}", reason::POSSIBLE_REPEATS.code));
-        self.doubt = Some((ctx.now.mono, why));
+        self.possible_repeats = Some((ctx.now.mono, why));
     }
 
     pub fn handle_reply(
@@ -190,13 +206,14 @@ impl Delivery {
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
         let record = |topic: &_, created_at| record_destination(known, topic, created_at);
-        if self.producer.compare_topics(ctx.now.mono, record) && self.has_entry {
+        if self.producer.compare_topics(ctx.now.mono, record) && self.has_state_entry {
             self.save(ctx);
         }
         self.log_notices(ctx);
     }
 
-    /// Takes the reply to the probe of a node that is not configured.
+    /// Handles the reply to a probe, which checks that a node outside the configured addresses
+    /// belongs to the destination cluster.
     pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
         let Some(node) = self.sender.leaders.handle_probe(ctx, conn, reply) else { return };
         self.count_error(format!("{} {}", node.address, node.why));
@@ -222,16 +239,19 @@ impl Delivery {
         let last = self.producer.close(ctx.now.mono);
         self.producer.abandon(ctx.now.mono, last);
         self.barrier.discard();
-        self.producer.once.iter_mut().for_each(|once| once.rewind());
+        self.producer.exactly_once.iter_mut().for_each(|state| state.rewind());
     }
 
-    /// The entry has changed: the lane's next save includes it.
+    /// Marks the feed's state-file entry as changed, so that the commit lane includes it in its
+    /// next save.
     pub fn save(&mut self, ctx: &mut Ctx<'_>) {
-        (self.state.sequence, self.has_entry) = (self.state.sequence + 1, true);
+        self.state.sequence = self.state.sequence + 1;
+        self.has_state_entry = true;
         ctx.lane.mark();
     }
 
-    /// Saves the entry at once. Returns the generation to wait for.
+    /// Requests a save without the usual delay. Returns the generation that will contain the
+    /// current entry.
     pub fn save_now(&mut self, ctx: &mut Ctx<'_>) -> u64 {
         self.save(ctx);
         ctx.lane.barrier()
@@ -242,7 +262,8 @@ impl Delivery {
         self.last_error = detail;
     }
 
-    /// Counts an error that also kept the barrier from moving.
+    /// Counts an error that also prevented progress. Several of these in a row make status report a
+    /// stall.
     pub fn count_failure(&mut self, detail: String) {
         self.count_error(detail);
         self.barrier.record_failure();
@@ -260,7 +281,8 @@ impl Delivery {
                 Notice::Remark(text) => self.log(ctx, true, text),
                 Notice::Unusual(text) => {
                     self.last_error.clone_from(&text);
-                    // An unreachable destination has its own warning.
+                    // While the destination is unreachable, that has its own warning, so this line
+                    // is only informational.
                     self.log(ctx, self.unreachable().is_none(), text);
                 }
             }

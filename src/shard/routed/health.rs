@@ -12,41 +12,42 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
-/// The parts of a feed that can stall it.
-pub(super) struct Health<'a> {
+/// A view of everything that can stall a feed, from which its condition is derived.
+pub(super) struct RoutedHealth<'a> {
     pub plan: &'a DeliveryPlan,
     pub barrier: &'a Barrier,
     pub policy: &'a CommitPolicy,
     pub producer: &'a Producer,
     pub input: Input,
-    /// Since when the next read has found no room.
+    /// The time since which the source has been waiting for memory for its next read.
     pub starved_since: Option<Millis>,
-    /// Since when no connection to the destination is up.
+    /// The time since which no connection to the destination has been up.
     pub down_since: Option<Millis>,
     pub unreachable: Option<&'a ConnFailure>,
-    /// Why `exactly_once` may have repeated messages lately.
-    pub doubt: Option<&'a str>,
+    /// The reason why `exactly_once` may have repeated messages recently, if any.
+    pub possible_repeats: Option<&'a str>,
     pub last_error: &'a str,
 }
 
-impl Health<'_> {
-    /// The condition that the feed `reported`, unless something has stalled it since.
+impl RoutedHealth<'_> {
+    /// The condition to show in status. It is the one that the feed `reported`, unless a save, a
+    /// destination or the source has stalled since.
     pub fn condition(&self, reported: &Condition, now: Now) -> Condition {
         let stall = match reported.status {
-            Status::Starting => self.slow_save(now.mono),
+            Status::Starting => self.save_stall(now.mono),
             Status::Running => self
-                .slow_save(now.mono)
-                .or_else(|| self.slow_delivery(now.mono))
-                .or_else(|| self.slow_source(now.mono))
+                .save_stall(now.mono)
+                .or_else(|| self.delivery_stall(now.mono))
+                .or_else(|| self.source_stall(now.mono))
                 .or_else(|| Some((self.down_since?, reason::CONNECTING, String::new()))),
             _ => None,
         };
         let Some((since, reason, detail)) = stall else {
             let limit = || self.producer.send_limit(now.mono);
-            let doubt = || self.doubt.map(str::to_owned);
+            let possible_repeats = || self.possible_repeats.map(str::to_owned);
             return reported
                 .clone()
-                .or_note(reason::POSSIBLE_REPEATS, doubt)
+                .or_note(reason::POSSIBLE_REPEATS, possible_repeats)
                 .or_note(reason::SEND_LIMITED, limit);
         };
         let micros = u64::try_from(now.mono.since(since).as_micros()).unwrap_or(0);
@@ -54,18 +55,18 @@ impl Health<'_> {
     }
 
     /// The time from `since` to `now`, if it exceeds `degraded_after`.
-    fn overdue(&self, since: Millis, now: Millis) -> Option<Duration> {
+    fn overdue_duration(&self, since: Millis, now: Millis) -> Option<Duration> {
         Some(now.since(since)).filter(|waited| *waited > self.plan.degraded_after)
     }
 
-    fn slow_save(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+    fn save_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         let since = self.barrier.saving_since()?;
-        let seconds = self.overdue(since, now)?.as_secs();
+        let seconds = self.overdue_duration(since, now)?.as_secs();
         let detail = format!("waiting for state_dir: a save has not finished in {seconds} s");
         Some((since, reason::STALLED, detail))
     }
 
-    fn slow_delivery(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+    fn delivery_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         let (since, failures) = (self.barrier.moved_at(), self.barrier.failures());
         let is_waiting = !self.producer.is_empty();
         let topic = self.producer.pinned_by().map(ToString::to_string).unwrap_or_default();
@@ -85,10 +86,10 @@ impl Health<'_> {
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
             let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
             let reason = match reason::of_destination(error.reason) {
-                held if is_failing(held) && self.producer.is_denied(&error.topic) => {
+                hold_reason if is_failing(hold_reason) && self.producer.is_denied(&error.topic) => {
                     reason::UNAUTHORIZED
                 }
-                held => held,
+                hold_reason => hold_reason,
             };
             return Some((since, reason, detail));
         }
@@ -98,18 +99,18 @@ impl Health<'_> {
                 "{failures} consecutive attempts made no progress, waiting for {topic}: {error}"
             )
         } else {
-            let seconds = self.overdue(since, now)?.as_secs();
+            let seconds = self.overdue_duration(since, now)?.as_secs();
             format!("nothing was acked for {seconds} s, waiting for {topic}")
         };
         is_waiting.then_some((since, reason::STALLED, detail))
     }
 
-    fn slow_source(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+    fn source_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         if let Some((since, error)) = self.policy.degraded(now) {
             return Some((since, reason::COMMIT_FAILING, error.to_owned()));
         }
         if let Some((since, detail)) = self.input.blocked
-            && self.overdue(since, now).is_some()
+            && self.overdue_duration(since, now).is_some()
         {
             return Some((since, reason::STALLED, detail.to_owned()));
         }
@@ -124,11 +125,12 @@ impl Health<'_> {
             "{what} waits for room in max_buffered_bytes, or for the buffer for large messages: \
              see which source holds its rows"
         );
-        self.overdue(since, now).map(|_| (since, reason::STALLED, detail))
+        self.overdue_duration(since, now).map(|_| (since, reason::STALLED, detail))
     }
 }
 
-/// Whether a destination is `held` by failing requests.
-fn is_failing(held: Reason) -> bool {
-    [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code].contains(&held.code)
+/// Whether `hold_reason`, the reason why a destination's messages wait, means that its requests are
+/// failing.
+fn is_failing(hold_reason: Reason) -> bool {
+    [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code].contains(&hold_reason.code)
 }

@@ -1,5 +1,5 @@
-//! A routed feed's share of the shard's buffer budget, and its use of the daemon's one slot for an
-//! oversized message.
+//! Accounts for a routed feed's memory in the shard's buffer budget. A message that is too large
+//! for that budget needs the oversize permit, which only one feed of the daemon can hold at a time.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,38 +13,39 @@ use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
-/// Free bytes that a feed needs to append more messages.
-const HEADROOM: u64 = 256 * 1024;
-/// A feed that had an ack within this time may draw from the shared pool.
+/// The free bytes that a feed needs in the budget before it appends more messages.
+const MIN_FREE_BYTES: u64 = 256 * 1024;
+/// A feed that had an ack within this time counts as making progress, and may take memory from the
+/// shard's shared pool.
 const RECENT_ACK: Duration = Duration::from_secs(2);
 const _: () = assert!(MAX_INPUT <= OVERSIZE_PERMIT_BYTES);
 
-/// The feed's claim on the slot for an oversized message.
+/// The state of the feed's claim on the oversize permit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PermitState {
     None,
     Wanted,
-    /// Granted, and the message is not read yet.
-    Empty,
-    /// The message is in the source's buffer.
-    Input,
-    /// The message is in these batches, which have this many bytes.
-    Batches(Range<BatchId>, u64),
+    /// The permit is granted, and the source has not read the oversized message yet.
+    Granted,
+    /// The oversized message is in the source's read buffer.
+    InSource,
+    /// The oversized message is in these batches, which together have this many bytes.
+    InBatches(Range<BatchId>, u64),
 }
 
 /// The memory accounting of one feed.
-pub(super) struct Memory {
+pub(super) struct MemoryAccount {
     feed: FeedId,
     reservation: Reservation,
     permit: PermitState,
     acked_at: Millis,
-    /// Since when the source's next read has found no room.
+    /// The time since which the source has been waiting for memory for its next read.
     pub starved_since: Option<Millis>,
 }
 
-impl Memory {
-    pub fn new(feed: FeedId, now: Millis) -> Memory {
-        Memory {
+impl MemoryAccount {
+    pub fn new(feed: FeedId, now: Millis) -> MemoryAccount {
+        MemoryAccount {
             feed,
             reservation: Reservation::default(),
             permit: PermitState::None,
@@ -61,66 +62,74 @@ impl Memory {
         !matches!(self.permit, PermitState::None | PermitState::Wanted)
     }
 
-    /// The source's next message is the one that the slot was granted for.
+    /// Whether the source's next message is the oversized one that the permit was granted for.
     pub fn has_oversized_input(&self) -> bool {
-        self.permit == PermitState::Input
+        self.permit == PermitState::InSource
     }
 
-    /// Follows the oversized message into the source's buffer, or out of it when the source has
-    /// dropped its input. A second one that arrives meanwhile is held in the pool.
+    /// Updates the permit's state when the oversized message arrives in the source's buffer, or
+    /// when the source drops its input. A second oversized message that arrives meanwhile is
+    /// charged to the shared pool.
     pub fn track(&mut self, oversized: Oversized) {
         match (&self.permit, oversized) {
-            (PermitState::Empty, Oversized::Received(_)) => self.permit = PermitState::Input,
-            (PermitState::Input, Oversized::None) => self.permit = PermitState::Empty,
+            (PermitState::Granted, Oversized::Received(_)) => self.permit = PermitState::InSource,
+            (PermitState::InSource, Oversized::None) => self.permit = PermitState::Granted,
             _ => {}
         }
     }
 
-    /// The oversized message was appended to these batches. Their acks free the slot.
+    /// Records that the oversized message was appended to these batches. The permit is returned
+    /// when they are acked.
     pub fn appended(&mut self, batches: Range<BatchId>, bytes: u64) {
         if self.has_oversized_input() {
-            self.permit = PermitState::Batches(batches, bytes);
+            self.permit = PermitState::InBatches(batches, bytes);
         }
     }
 
-    /// Takes the slot, or returns it if the message has found room in the pool meanwhile.
+    /// Handles the grant of the oversize permit. The permit is returned at once if the message has
+    /// meanwhile found room in the shared pool.
     pub fn handle_permit(&mut self, ctx: &mut Ctx<'_>, input: &Input) {
-        self.permit = PermitState::Empty;
+        self.permit = PermitState::Granted;
         ctx.budget.hold_slot(&mut self.reservation, Some(0));
         if !matches!(input.oversized, Oversized::Announced { .. }) || input.reading.is_some() {
             self.return_permit(ctx);
         }
     }
 
-    /// Releases everything. The next [`Memory::account`] books what the feed still holds.
+    /// Returns the feed's whole reservation and the oversize permit. The next
+    /// [`MemoryAccount::account`] charges whatever the feed still holds.
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
         ctx.budget.release(&mut self.reservation);
         self.return_permit(ctx);
     }
 
-    /// Books what the producer and the source hold.
+    /// Charges the bytes that the producer and the source hold to the shard's budget.
     pub fn account(&mut self, ctx: &mut Ctx<'_>, producer: &Producer, input: &Input) {
         let bytes_under_permit = match (&self.permit, input.oversized) {
-            (PermitState::Input, Oversized::Received(bytes)) => Some(bytes),
-            (PermitState::Input, _) | (PermitState::Empty, Oversized::Announced { .. }) => Some(0),
-            (PermitState::Batches(batches, bytes), _) => {
+            (PermitState::InSource, Oversized::Received(bytes)) => Some(bytes),
+            (PermitState::InSource, _) | (PermitState::Granted, Oversized::Announced { .. }) => {
+                Some(0)
+            }
+            (PermitState::InBatches(batches, bytes), _) => {
                 (producer.holds(batches.clone()) || input.is_spilling).then_some(*bytes)
             }
             _ => None,
         };
         let (reading, held) = (input.reading.unwrap_or(0), producer.bytes() as u64 + input.held);
         ctx.budget.keep(&mut self.reservation, reading, held, bytes_under_permit.unwrap_or(0));
-        // The next oversized message queues again, because other feeds may have waited longer.
+        // Return the permit even if another oversized message follows, because other feeds may have
+        // waited longer for it.
         if bytes_under_permit.is_none() {
             self.return_permit(ctx);
         }
     }
 
     pub fn has_room(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, input: &Input) -> bool {
-        self.has_room_for(ctx, producer, input, HEADROOM)
+        self.has_room_for(ctx, producer, input, MIN_FREE_BYTES)
     }
 
-    /// Reserves `bytes` for the source's next read. Requests the slot if only that can hold them.
+    /// Reserves `bytes` for the source's next read, and returns whether that succeeded. If the
+    /// shared pool cannot hold them, it requests the oversize permit.
     pub fn reserve(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -129,17 +138,18 @@ impl Memory {
         bytes: u64,
     ) -> bool {
         let is_oversized = matches!(input.oversized, Oversized::Announced { .. });
-        if is_oversized && self.permit == PermitState::Empty {
+        if is_oversized && self.permit == PermitState::Granted {
             return true;
         }
-        let is_moving = self.is_moving(ctx.now.mono, producer);
+        let is_making_progress = self.is_making_progress(ctx.now.mono, producer);
         if self.has_room_for(ctx, producer, input, bytes) {
-            return ctx.budget.reserve(&mut self.reservation, bytes, is_moving);
+            return ctx.budget.reserve(&mut self.reservation, bytes, is_making_progress);
         }
-        if is_moving && bytes <= ctx.budget.ceiling() {
+        if is_making_progress && bytes <= ctx.budget.ceiling() {
             ctx.budget.wait_for(&self.reservation, bytes);
         }
-        // No ack of this feed will make room, and a stalled neighbour may hold the pool for ever.
+        // This feed has no pending ack that would free memory, and a stalled feed may hold the pool
+        // indefinitely. Use the permit instead of waiting.
         let is_starved = is_oversized && producer.is_empty();
         if (bytes > ctx.budget.ceiling() || is_starved) && self.permit == PermitState::None {
             self.permit = PermitState::Wanted;
@@ -148,7 +158,8 @@ impl Memory {
         false
     }
 
-    /// Frees the producer's spare buffers if that is needed to make room.
+    /// Whether the budget has `bytes` available for this feed. If necessary, the producer's spare
+    /// buffers are freed first.
     fn has_room_for(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -156,17 +167,18 @@ impl Memory {
         input: &Input,
         bytes: u64,
     ) -> bool {
-        let is_moving = self.is_moving(ctx.now.mono, producer);
+        let is_making_progress = self.is_making_progress(ctx.now.mono, producer);
         self.account(ctx, producer, input);
-        if ctx.budget.available(&self.reservation, is_moving) < bytes {
+        if ctx.budget.available(&self.reservation, is_making_progress) < bytes {
             producer.trim();
             self.account(ctx, producer, input);
         }
-        ctx.budget.available(&self.reservation, is_moving) >= bytes
+        ctx.budget.available(&self.reservation, is_making_progress) >= bytes
     }
 
-    /// A destination has acked recently, or has nothing pending and so may well be healthy.
-    fn is_moving(&self, now: Millis, producer: &Producer) -> bool {
+    /// Whether the feed is likely to free memory soon: it had an ack recently, or one of its
+    /// destinations has nothing pending and so is probably healthy.
+    fn is_making_progress(&self, now: Millis, producer: &Producer) -> bool {
         now.since(self.acked_at) < RECENT_ACK || producer.is_empty() || producer.has_idle()
     }
 
@@ -181,7 +193,7 @@ impl Memory {
 }
 
 #[cfg(test)]
-impl Memory {
+impl MemoryAccount {
     pub fn reservation(&self) -> &Reservation {
         &self.reservation
     }

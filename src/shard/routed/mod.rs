@@ -21,9 +21,9 @@ mod tests;
 
 use std::sync::Arc;
 
-use self::delivery::Delivery;
-use self::health::Health;
-use self::runner::Runner;
+use self::delivery::FeedDelivery;
+use self::health::RoutedHealth;
+use self::runner::SourceRunner;
 use super::admin_command::{Abandon, Refused, SnapshotOrder};
 use super::cluster::rotation::Dialer;
 use super::event::{ConnFailure, ConnId, Failure, SaveError};
@@ -40,22 +40,26 @@ use crate::statefile::routed::{DeliveryState, RoutedState};
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
 
-/// While a source drains a backlog, saves may be this many times its extra linger apart.
+/// While a source works through a backlog, the interval between saves may grow to this multiple of
+/// the source's extra linger time.
 const LINGERS_PER_SAVE: u32 = 4;
 
 /// A routed source as the control thread hands it to its shard.
 pub(crate) struct RoutedSpec {
-    /// Unique in this process, among feeds of both kinds.
+    /// The feed's id, which no other mirror feed or routed feed in this process has.
     pub id: FeedId,
     pub plan: Arc<DeliveryPlan>,
     pub source: Box<dyn Source>,
-    /// The feed's part of the newest saved entry, or `None` at the first start.
+    /// The delivery counters and the epoch from the newest state file, or `None` at the first
+    /// start.
     pub saved: Option<DeliveryState>,
-    /// The entry that `exactly_once` has saved.
+    /// The destination offsets that `exactly_once` saved in the state file, if any.
     pub offsets: Option<RoutedState>,
-    /// Entries of earlier configurations of this source, which every save keeps.
+    /// State-file entries from earlier configurations of this source. Every save writes them again,
+    /// so that a return to such a configuration finds its position.
     pub carried: Vec<RoutedState>,
-    /// The highest generation in the source's files. Saves continue above it (I4).
+    /// The highest generation number among the source's state files. New saves get higher numbers
+    /// (I4).
     pub generation: u64,
 }
 
@@ -66,36 +70,39 @@ impl std::fmt::Debug for RoutedSpec {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// The source is started at this time.
+enum RoutedStage {
+    /// The source is stopped, and will be started at `until`.
     Backoff {
         until: Millis,
     },
     Running,
     Paused,
-    /// An orderly stop waits for the sends in flight, until this time.
+    /// The daemon is stopping. The feed waits for the sends in flight, at most until `until`.
     Draining {
         until: Millis,
     },
-    /// An orderly stop waits for its last save, and until this time for the commit that follows.
+    /// The daemon is stopping. The feed waits for the save with this `generation`, and then, at
+    /// most until `until`, for the source to commit it upstream.
     Closing {
         generation: u64,
         until: Millis,
     },
-    /// The batches before a bad message are delivered, until this time.
+    /// The source has met a message that it cannot deliver. The feed delivers the batches before
+    /// that message, at most until `until`, and then ends.
     Failing {
         until: Millis,
     },
     Ended,
 }
 
-/// One routed source on its shard.
+/// The feed of one routed source. It decides when the source starts, pauses, retries and stops.
 pub(crate) struct RoutedFeed {
     id: FeedId,
-    stage: Stage,
-    runner: Runner,
+    stage: RoutedStage,
+    runner: SourceRunner,
     policy: CommitPolicy,
-    /// The acked bytes when the last save began.
+    /// The total of acked bytes at the start of the last save. Bytes above it would be repeated
+    /// after a kill.
     saved_bytes: u64,
 }
 
@@ -106,55 +113,59 @@ impl RoutedFeed {
         let policy = CommitPolicy::new(source.mode(), &plan);
         let (key, cluster) = (plan.key.clone(), plan.to.clone());
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
-        let mut delivery = Delivery::new(ctx, plan, dialer, saved);
+        let mut delivery = FeedDelivery::new(ctx, plan, dialer, saved);
         delivery.restore_offsets(ctx, offsets.as_ref());
         RoutedFeed {
             id,
-            stage: Stage::Backoff { until: ctx.now.mono },
+            stage: RoutedStage::Backoff { until: ctx.now.mono },
             policy,
             saved_bytes: delivery.state.counters.bytes,
-            runner: Runner::new(ctx.now, id, source, delivery, backoff),
+            runner: SourceRunner::new(ctx.now, id, source, delivery, backoff),
         }
     }
 
-    /// Does whatever the stage allows now.
+    /// Runs one turn of the feed: commits, polls the source, seals a batch, sends, and passes acks
+    /// on, as far as the current stage allows.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.runner.answer_saved(ctx);
         self.commit(ctx);
         self.update_stage(ctx);
-        if self.stage == Stage::Running {
-            self.run(ctx, Runner::fill);
+        if self.stage == RoutedStage::Running {
+            self.run(ctx, SourceRunner::poll_source);
         }
         if !self.is_ended() {
             self.runner.seal_if_due(ctx);
             self.send(ctx);
-            self.runner.advance(ctx);
+            self.runner.pass_acked_batches(ctx);
             ctx.wake(self.runner.delivery.wake_at(ctx.now.mono));
         }
-        let may_read = self.stage == Stage::Running;
+        let may_read = self.stage == RoutedStage::Running;
         self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
         self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
-        // A commit may also end in a poll or a timeout.
-        ctx.wake(self.runner.committed.as_ref().map(|_| ctx.now.mono));
-        if let Stage::Backoff { until } | Stage::Draining { until } | Stage::Failing { until } =
-            self.stage
+        // The source may have finished a commit during the calls above. If so, request another turn
+        // to handle its result.
+        ctx.wake(self.runner.commit_result.as_ref().map(|_| ctx.now.mono));
+        if let RoutedStage::Backoff { until }
+        | RoutedStage::Draining { until }
+        | RoutedStage::Failing { until } = self.stage
         {
             ctx.wake(Some(until));
         }
         self.pace_saves(ctx);
     }
 
-    /// The feed is drained, or stopped by an error.
+    /// Whether the feed has finished, after an orderly stop or an error.
     pub fn is_ended(&self) -> bool {
-        self.stage == Stage::Ended
+        self.stage == RoutedStage::Ended
     }
 
-    /// The source is not polled again unless an operator restarts it.
+    /// Whether an error or an orderly stop has ended the polling of the source. Only an operator
+    /// can restart it.
     pub fn has_stopped(&self) -> bool {
-        matches!(self.stage, Stage::Failing { .. } | Stage::Ended)
+        matches!(self.stage, RoutedStage::Failing { .. } | RoutedStage::Ended)
     }
 
-    /// Ends the source's sessions and frees the buffers of an ended feed that is removed.
+    /// Closes the source's connections and frees its buffers, when an ended feed is removed.
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
         self.runner.rewind(ctx);
         self.runner.stop(ctx, Stop::Suspend);
@@ -192,9 +203,12 @@ impl RoutedFeed {
         self.runner.memory.handle_permit(ctx, &self.runner.source.input());
     }
 
-    /// Starts again from the acked position, also after an error.
+    /// Handles an operator's restart command: the source starts again from its acked position, even
+    /// if an error has stopped it.
     pub fn handle_restart(&mut self, ctx: &mut Ctx<'_>) {
-        if ctx.draining || matches!(self.stage, Stage::Draining { .. } | Stage::Closing { .. }) {
+        if ctx.draining
+            || matches!(self.stage, RoutedStage::Draining { .. } | RoutedStage::Closing { .. })
+        {
             return;
         }
         self.runner.rewind(ctx);
@@ -206,24 +220,25 @@ impl RoutedFeed {
     }
 
     pub fn handle_abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
-        match self.refusal(ctx) {
+        match self.command_refusal(ctx) {
             Some(why) => runner::answer(ctx, command, Err(Refused::Conflict(why.into()))),
             None => self.runner.abandon(ctx, command, range),
         }
     }
 
     pub fn handle_snapshot(&mut self, ctx: &mut Ctx<'_>, order: SnapshotOrder) {
-        // Without an entry, no save could keep the request.
-        let is_new = !self.runner.delivery.has_entry();
+        // The request must be saved, which is impossible until the feed has an entry in the state
+        // file.
+        let is_new = !self.runner.delivery.has_state_entry();
         let too_early = is_new.then_some("the source has not started yet: wait until it runs");
-        match self.refusal(ctx).or(too_early) {
+        match self.command_refusal(ctx).or(too_early) {
             Some(why) => runner::answer(ctx, order.number, Err(Refused::Conflict(why.into()))),
             None => self.runner.snapshot(ctx, order.number, order.request),
         }
     }
 
-    /// Why the source takes no command of an operator now.
-    fn refusal(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
+    /// The reason why an operator's command cannot be accepted at the moment, if there is one.
+    fn command_refusal(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
         match (ctx.draining, self.has_stopped()) {
             (true, _) => Some("the daemon is stopping"),
             (_, true) => {
@@ -233,30 +248,38 @@ impl RoutedFeed {
         }
     }
 
-    /// A save begins. Returns the acked batch number, if the feed has an entry yet.
+    /// Notes that a save of the state file begins. Returns the number of acked batches that the
+    /// save covers, or `None` if the feed has no entry in the file yet.
     pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
         let delivery = &mut self.runner.delivery;
         self.saved_bytes = delivery.state.counters.bytes;
-        delivery.has_entry().then(|| delivery.barrier.begin_save(now))
+        delivery.has_state_entry().then(|| delivery.barrier.begin_save(now))
     }
 
     /// The feed's entry for the state file, if it has one yet.
     pub fn entry(&mut self) -> Option<RoutedState> {
-        let Runner { delivery, source, .. } = &mut self.runner;
+        let SourceRunner { delivery, source, .. } = &mut self.runner;
         let entry =
             || RoutedState { delivery: delivery.state.clone(), checkpoint: source.checkpoint() };
-        delivery.has_entry().then(entry)
+        delivery.has_state_entry().then(entry)
     }
 
-    /// The entry of `exactly_once` that goes with [`RoutedFeed::entry`].
+    /// The state-file entry with the destination offsets of `exactly_once`. It is saved together
+    /// with [`RoutedFeed::entry`].
     pub fn offsets(&mut self) -> Option<RoutedState> {
-        self.runner.cover();
+        self.runner.report_covered_messages();
         self.runner.delivery.offsets()
     }
 
-    /// The save that began last is on disk.
+    /// Handles the completion of the latest save: its checkpoint is on disk, so the source may
+    /// commit it.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.delivery.producer.once.iter_mut().for_each(|once| once.handle_saved());
+        self.runner
+            .delivery
+            .producer
+            .exactly_once
+            .iter_mut()
+            .for_each(|exactly_once| exactly_once.handle_saved());
         if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
             self.runner.stages.save.add(took);
             self.runner.source.saved();
@@ -264,24 +287,25 @@ impl RoutedFeed {
         self.commit(ctx);
     }
 
-    /// The save has failed. The lane retries it in every mode.
+    /// Counts a failed save. The commit lane retries the save, whatever the source's mode is.
     pub fn handle_save_error(&mut self, ctx: &Ctx<'_>, error: &SaveError) {
         self.runner.delivery.barrier.end_save(ctx.now.mono, false);
         self.runner.delivery.count_failure(error.to_string());
     }
 
-    /// The feed's source, and the time up to which its lag counts everything upstream.
+    /// The key of the feed's source, and the time up to which the source's lag includes everything
+    /// that was written upstream.
     pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
         (&self.runner.delivery.plan.key, self.runner.source.lag_as_of())
     }
 
     pub fn snapshot(&self, now: Now) -> RoutedSnapshot {
-        let Runner { source, delivery, .. } = &self.runner;
-        let Delivery { plan, producer, barrier, state, .. } = delivery;
-        let (unreachable, last_error) = (delivery.obstacle(), delivery.last_error());
+        let SourceRunner { source, delivery, .. } = &self.runner;
+        let FeedDelivery { plan, producer, barrier, state, .. } = delivery;
+        let (unreachable, last_error) = (delivery.connection_error(), delivery.last_error());
         let (policy, input) = (&self.policy, source.input());
         let starved_since = self.runner.memory.starved_since;
-        let health = Health {
+        let health = RoutedHealth {
             plan,
             barrier,
             policy,
@@ -290,7 +314,7 @@ impl RoutedFeed {
             starved_since,
             down_since: delivery.down_since(),
             unreachable,
-            doubt: delivery.doubt(now.mono),
+            possible_repeats: delivery.possible_repeats(now.mono),
             last_error,
         };
         RoutedSnapshot {
@@ -317,60 +341,62 @@ impl RoutedFeed {
     fn run(
         &mut self,
         ctx: &mut Ctx<'_>,
-        step: impl FnOnce(&mut Runner, &mut Ctx<'_>) -> Result<(), SourceError>,
+        step: impl FnOnce(&mut SourceRunner, &mut Ctx<'_>) -> Result<(), SourceError>,
     ) {
         if let Err(error) = step(&mut self.runner, ctx) {
             self.handle_error(ctx, error);
         }
     }
 
-    fn enter(&mut self, stage: Stage) {
+    fn enter(&mut self, stage: RoutedStage) {
         self.stage = stage;
-        self.runner.is_idle = matches!(stage, Stage::Paused | Stage::Ended);
+        self.runner.is_idle = matches!(stage, RoutedStage::Paused | RoutedStage::Ended);
     }
 
-    /// Follows the daemon's drain, the operator's pause, and the stage's own deadline.
+    /// Changes the stage if the daemon is stopping, an operator has paused or resumed the source,
+    /// or the stage's deadline has passed.
     fn update_stage(&mut self, ctx: &mut Ctx<'_>) {
         match self.stage {
-            Stage::Closing { generation, until } if ctx.lane.reached(generation) => {
+            RoutedStage::Closing { generation, until } if ctx.lane.reached(generation) => {
                 match self.runner.delivery.barrier.is_committing() && ctx.now.mono < until {
                     true => ctx.wake(Some(until)),
                     false => self.close(ctx),
                 }
             }
-            Stage::Closing { .. } | Stage::Ended => {}
-            Stage::Failing { until } => self.finish_failing(ctx, until),
-            Stage::Draining { until } => self.finish_draining(ctx, until),
+            RoutedStage::Closing { .. } | RoutedStage::Ended => {}
+            RoutedStage::Failing { until } => self.finish_failing(ctx, until),
+            RoutedStage::Draining { until } => self.finish_draining(ctx, until),
             _ if ctx.draining => {
                 let until = ctx.now.mono + self.runner.delivery.plan.commit_stop_grace;
                 self.runner.report(reason::DRAINING, String::new(), ctx.now);
                 self.runner.stop(ctx, Stop::Drain);
-                self.enter(Stage::Draining { until });
+                self.enter(RoutedStage::Draining { until });
                 self.finish_draining(ctx, until);
             }
-            Stage::Paused if ctx.paused => {}
+            RoutedStage::Paused if ctx.paused => {}
             _ if ctx.paused => self.pause(ctx),
-            Stage::Backoff { until } if ctx.now.mono < until => {}
-            Stage::Backoff { .. } | Stage::Paused => self.start(ctx),
-            Stage::Running => {}
+            RoutedStage::Backoff { until } if ctx.now.mono < until => {}
+            RoutedStage::Backoff { .. } | RoutedStage::Paused => self.start(ctx),
+            RoutedStage::Running => {}
         }
     }
 
     fn start(&mut self, ctx: &mut Ctx<'_>) {
-        self.enter(Stage::Running);
+        self.enter(RoutedStage::Running);
         self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.start(cx)));
     }
 
     fn send(&mut self, ctx: &mut Ctx<'_>) {
         let may_send = match self.stage {
-            Stage::Paused | Stage::Closing { .. } => false,
-            Stage::Failing { .. } => !ctx.paused,
+            RoutedStage::Paused | RoutedStage::Closing { .. } => false,
+            RoutedStage::Failing { .. } => !ctx.paused,
             _ => true,
         };
         self.runner.delivery.send(ctx, may_send);
     }
 
-    /// Lets the source commit the durable checkpoint, and applies the policy of its mode.
+    /// Lets the source commit the saved checkpoint upstream. If the commit fails, the
+    /// [`CommitPolicy`] decides between a retry and a stop.
     fn commit(&mut self, ctx: &mut Ctx<'_>) {
         self.handle_committed(ctx);
         if self.policy.may_commit(ctx.now.mono)
@@ -384,7 +410,7 @@ impl RoutedFeed {
     }
 
     fn handle_committed(&mut self, ctx: &mut Ctx<'_>) {
-        match self.runner.committed.take() {
+        match self.runner.commit_result.take() {
             None => {}
             Some(Ok(())) => self.policy.reset(),
             Some(Err(error))
@@ -398,10 +424,11 @@ impl RoutedFeed {
         }
     }
 
-    /// Spaces saves out while the source drains a backlog, as long as a kill would repeat no more
-    /// than `max_in_flight_batches` full batches, counting those that are acked and not saved.
+    /// Saves less often while the source works through a backlog. It does so only while the unsaved
+    /// and the pending bytes together stay below `max_in_flight_batches` full batches, which limits
+    /// what a kill would repeat.
     fn pace_saves(&self, ctx: &mut Ctx<'_>) {
-        let Delivery { plan, producer, state, .. } = &self.runner.delivery;
+        let FeedDelivery { plan, producer, state, .. } = &self.runner.delivery;
         let unsaved = state.counters.bytes.saturating_sub(self.saved_bytes);
         let may_wait = unsaved + (producer.pending_bytes() as u64) < plan.window_bytes()
             && self.runner.condition.status == Status::Running;
@@ -411,18 +438,20 @@ impl RoutedFeed {
 
     #[cold]
     fn handle_error(&mut self, ctx: &mut Ctx<'_>, error: SourceError) {
-        let is_late = self.has_stopped() || matches!(self.stage, Stage::Closing { .. });
+        let has_ended_or_closes =
+            self.has_stopped() || matches!(self.stage, RoutedStage::Closing { .. });
         let runner = &mut self.runner;
         let is_bad_message = matches!(error, SourceError::BadMessage(..));
         match error {
-            // A retry must not revive a source that has stopped or is about to be closed.
-            _ if is_late => {}
+            // Ignore the error of a source that has stopped or is about to close, because a retry
+            // would start it again.
+            _ if has_ended_or_closes => {}
             SourceError::Retry(reason, detail) => {
                 runner.delivery.count_failure(detail.clone());
                 runner.report(reason, detail, ctx.now);
                 runner.stop(ctx, Stop::Suspend);
                 let until = ctx.now.mono + runner.backoff.failed(ctx.rng);
-                self.enter(Stage::Backoff { until });
+                self.enter(RoutedStage::Backoff { until });
             }
             SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail) => {
                 runner.delivery.count_error(detail.clone());
@@ -431,10 +460,11 @@ impl RoutedFeed {
                 if !is_bad_message {
                     return self.end(ctx);
                 }
-                // Without delivering the batches before it, each restart would repeat some.
+                // Deliver and save the batches before the bad message first. Otherwise every
+                // restart would repeat those that were partly sent.
                 runner.delivery.save(ctx);
                 let until = ctx.now.mono + runner.delivery.plan.commit_stop_grace;
-                self.enter(Stage::Failing { until });
+                self.enter(RoutedStage::Failing { until });
                 self.finish_failing(ctx, until);
             }
         }
@@ -443,17 +473,19 @@ impl RoutedFeed {
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
         self.runner.report(reason::PAUSED, String::new(), ctx.now);
         self.runner.stop(ctx, Stop::Suspend);
-        // The daemon has only one slot for an oversized message, so that one is read again later.
+        // Only one feed of the daemon can hold the oversize permit. A paused feed must not keep it,
+        // so it drops the oversized message and reads it again later.
         if self.runner.memory.holds_permit() {
             self.runner.rewind(ctx);
             self.runner.memory.release(ctx);
         }
-        self.enter(Stage::Paused);
+        self.enter(RoutedStage::Paused);
     }
 
-    /// Completes begun batches in the first half of the remaining time, which leaves the second
-    /// half for their acks and the last save. Returns whether a reply is outstanding.
-    fn send_last(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
+    /// Finishes the partly sent batches during a drain. Sends start only in the first half of the
+    /// remaining time, which leaves the second half for their acks and the last save. Returns
+    /// whether a reply is outstanding.
+    fn send_while_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
         let now = ctx.now.mono;
         let send_until = if ctx.paused { now } else { now + until.since(now) / 2 };
         self.runner.delivery.producer.drain(send_until);
@@ -462,35 +494,35 @@ impl RoutedFeed {
     }
 
     fn finish_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
-        if self.send_last(ctx, until) && ctx.now.mono < until {
+        if self.send_while_draining(ctx, until) && ctx.now.mono < until {
             return;
         }
-        self.runner.advance(ctx);
+        self.runner.pass_acked_batches(ctx);
         let delivery = &mut self.runner.delivery;
-        if !delivery.has_entry() {
+        if !delivery.has_state_entry() {
             return self.close(ctx);
         }
-        if delivery.producer.is_half_done() && delivery.producer.once.is_none() {
+        if delivery.producer.is_half_done() && delivery.producer.exactly_once.is_none() {
             let text =
                 "not every batch was finished: the next start repeats messages, under their ids";
             delivery.log(ctx, true, text.to_owned());
         }
         delivery.state.clean_stop = delivery.producer.is_empty();
         let generation = delivery.save_now(ctx);
-        self.enter(Stage::Closing { generation, until });
+        self.enter(RoutedStage::Closing { generation, until });
     }
 
     fn close(&mut self, ctx: &mut Ctx<'_>) {
         self.runner.stop(ctx, Stop::Close);
         self.runner.memory.release(ctx);
         self.runner.report(reason::DRAINED, String::new(), ctx.now);
-        self.enter(Stage::Ended);
+        self.enter(RoutedStage::Ended);
     }
 
     fn finish_failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
-        self.runner.advance(ctx);
+        self.runner.pass_acked_batches(ctx);
         let is_waiting = match (ctx.draining, ctx.paused) {
-            (true, _) => self.send_last(ctx, until),
+            (true, _) => self.send_while_draining(ctx, until),
             (false, true) => self.runner.delivery.producer.outstanding() > 0,
             (false, false) => !self.runner.delivery.producer.is_empty(),
         };
@@ -499,12 +531,12 @@ impl RoutedFeed {
         }
     }
 
-    /// Ends after an error and frees the buffers for other feeds.
+    /// Ends the feed after an error, and frees its buffers for other feeds.
     fn end(&mut self, ctx: &mut Ctx<'_>) {
         self.runner.rewind(ctx);
         self.runner.memory.release(ctx);
-        self.enter(Stage::Ended);
-        if self.runner.delivery.has_entry() {
+        self.enter(RoutedStage::Ended);
+        if self.runner.delivery.has_state_entry() {
             self.runner.delivery.save(ctx);
         }
     }

@@ -1,17 +1,19 @@
-//! Saves the destination offsets of `exactly_once`, as an entry beside the source's own.
+//! Saves the destination offsets of `exactly_once` as a second entry next to the source's own.
 //!
-//! Both entries are in one file, and in one record of a group. The offsets count only while they
-//! have the epoch and the sequence of the source's entry, so those that a release without the key
-//! has carried along are ignored.
+//! Both entries are written together: to one state file, or to one etcd record in a group of
+//! daemons. The offsets are valid only if they carry the same epoch and sequence number as the
+//! source's entry. That detects stale offsets, which a release without `exactly_once` has copied
+//! from save to save.
 
-use crate::fanout::producer::exactly_once::Offsets;
+use crate::fanout::producer::exactly_once::ReadBackOffsets;
 use crate::ingest::source::CheckpointFormat;
 use crate::statefile::routed::{DeliveryState, OFFSETS_KIND, RoutedState};
 
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: OFFSETS_KIND, version: 1 };
 
-/// The entry that goes with `owner`. `scope` is the value of the plan's `exactly_once`.
-pub(super) fn encode(scope: u64, offsets: &Offsets, owner: &DeliveryState) -> RoutedState {
+/// Encodes the offsets as an entry that belongs to the source's entry `owner`. `scope` is the value
+/// of the plan's `exactly_once`, which identifies the settings that the offsets are valid for.
+pub(super) fn encode(scope: u64, offsets: &ReadBackOffsets, owner: &DeliveryState) -> RoutedState {
     let DeliveryState { epoch, sequence, clean_stop, .. } = *owner;
     let partitions: usize = offsets.starts.values().map(|starts| starts.len()).sum();
     RoutedState {
@@ -21,8 +23,9 @@ pub(super) fn encode(scope: u64, offsets: &Offsets, owner: &DeliveryState) -> Ro
     }
 }
 
-/// The scope and the offsets in `entry`, if they were saved with `owner` and can be read.
-pub(super) fn decode(entry: &RoutedState, owner: &DeliveryState) -> Option<(u64, Offsets)> {
+/// Decodes the scope and the offsets. Returns `None` if `entry` is unreadable, or was not saved
+/// together with the source's entry `owner`.
+pub(super) fn decode(entry: &RoutedState, owner: &DeliveryState) -> Option<(u64, ReadBackOffsets)> {
     let version = |state: &DeliveryState| (state.epoch, state.sequence);
     FORMAT.decode(&entry.checkpoint).ok().filter(|_| version(&entry.delivery) == version(owner))
 }
@@ -37,9 +40,9 @@ mod tests {
 
     const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.exactly_once");
 
-    fn offsets() -> Offsets {
+    fn offsets() -> ReadBackOffsets {
         let starts = [(5, [(0, Some(300)), (2, None)].into()), (6, [(1, Some(0))].into())].into();
-        Offsets { tag: 1 << 14, counted: 7, starts }
+        ReadBackOffsets { tag: 1 << 14, counted: 7, starts }
     }
 
     fn owner(epoch: u64, sequence: u64) -> DeliveryState {

@@ -1,10 +1,11 @@
-//! Runs a source against a delivery: fills and seals batches, passes acks on, grants reads, and
-//! carries out the source's requests. When to do which is decided by the feed.
+//! Connects a source to the delivery of its messages. The runner polls the source into batches,
+//! seals them, reports acks to the source, grants it memory for reads, and performs its requests.
+//! The feed decides when each of these happens.
 
 use std::time::Duration;
 
-use super::delivery::Delivery;
-use super::memory::Memory;
+use super::delivery::FeedDelivery;
+use super::memory::MemoryAccount;
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::fanout::linger::{Linger, Open};
@@ -22,78 +23,92 @@ use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, condition};
 use crate::time::Now;
 
-/// Bytes that a source appends between two checks of the buffer budget. A message can be many
-/// times larger than the input that it was made from.
-const STEP_BYTES: usize = 64 * 1024;
-/// Polls in one turn, so that a source with endless input leaves time for other feeds.
-const STEPS_PER_TURN: usize = 64;
-/// With more full batches pending, the destination is the bottleneck and extra linger is useless.
-const QUEUED_BATCHES: usize = 4;
+/// The buffer budget is checked again whenever the source has appended this many bytes. One check
+/// per read would not suffice, because a message can be many times larger than the input that it
+/// was made from.
+const BUDGET_CHECK_BYTES: usize = 64 * 1024;
+/// The most polls in one turn, so that a source with endless input leaves time for other feeds.
+const POLLS_PER_TURN: usize = 64;
+/// If more than this many full batches are pending, the destination is the bottleneck, and the
+/// source's extra linger time is ignored.
+const MAX_QUEUED_FOR_LINGER: usize = 4;
 
-/// A source with its delivery.
-pub(super) struct Runner {
+/// A source, together with the delivery of its messages and the accounting of its memory.
+pub(super) struct SourceRunner {
     id: FeedId,
     pub source: Box<dyn Source>,
-    pub delivery: Delivery,
-    pub memory: Memory,
-    /// The wait before the source is started again. Progress resets it.
+    pub delivery: FeedDelivery,
+    pub memory: MemoryAccount,
+    /// The delay before a failed source is started again. It is reset when the source makes
+    /// progress.
     pub backoff: Backoff,
     pub condition: Condition,
     pub stages: Stages,
-    /// See [`SourceCtx::is_idle`].
+    /// Whether the feed is paused or has ended. The source sees it as [`SourceCtx::is_idle`].
     pub is_idle: bool,
-    /// The source's answer to a commit, for the feed's policy.
-    pub committed: Option<Result<(), String>>,
-    /// Messages to the source's worker, which the pipeline takes after each call.
+    /// The result of the source's latest commit, until the feed applies its
+    /// [`crate::commit::policy`] to it.
+    pub commit_result: Option<Result<(), String>>,
+    /// Decides how long the batch under construction stays open.
     linger: Linger,
     /// The size of the batch under construction when the budget was last checked.
-    checked_at: usize,
+    bytes_at_last_check: usize,
+    /// Whether the source must not start on new input until acks have freed memory.
     is_blocked: bool,
+    /// The actions that the source requests during a call. The buffer is reused.
     actions: Vec<Action>,
-    /// The generation that answers the source's [`Action::SaveNow`].
+    /// The generation of the save that the source requested with [`Action::SaveNow`] and waits for.
     awaited_save: Option<u64>,
-    /// The abandon command that the source is working on.
-    abandoning: Option<u64>,
-    /// Finished admin commands, each with the generation that makes it durable and its answer.
-    answers: Vec<(u64, u64, String)>,
+    /// The number of the operator's abandon command that the source is working on.
+    abandon_command: Option<u64>,
+    /// Admin commands that have been carried out, and whose answers wait for a save.
+    unsaved_answers: Vec<UnsavedAnswer>,
 }
 
-impl Runner {
+/// The answer to an admin command, which is sent once the command's effect is on disk.
+struct UnsavedAnswer {
+    command: u64,
+    /// The generation of the save that contains the effect.
+    generation: u64,
+    text: String,
+}
+
+impl SourceRunner {
     pub fn new(
         now: Now,
         id: FeedId,
         source: Box<dyn Source>,
-        delivery: Delivery,
+        delivery: FeedDelivery,
         backoff: Backoff,
-    ) -> Runner {
-        Runner {
+    ) -> SourceRunner {
+        SourceRunner {
             id,
             source,
             delivery,
-            memory: Memory::new(id, now.mono),
+            memory: MemoryAccount::new(id, now.mono),
             backoff,
             condition: condition(reason::CONNECTING, String::new(), now),
             stages: Stages::default(),
             is_idle: false,
-            committed: None,
+            commit_result: None,
             linger: Linger::default(),
-            checked_at: 0,
+            bytes_at_last_check: 0,
             is_blocked: false,
             actions: Vec::new(),
             awaited_save: None,
-            abandoning: None,
-            answers: Vec::new(),
+            abandon_command: None,
+            unsaved_answers: Vec::new(),
         }
     }
 
-    /// Calls the source, then carries out its requests.
+    /// Calls a method of the source, and then performs the actions that the source requested in it.
     pub fn call<T>(
         &mut self,
         ctx: &mut Ctx<'_>,
         call: impl FnOnce(&mut dyn Source, &mut SourceCtx<'_>) -> T,
     ) -> T {
         self.delivery.producer.outcomes.set_time(ctx.now.wall);
-        let yield_at = self.checked_at + STEP_BYTES;
+        let yield_at = self.bytes_at_last_check + BUDGET_CHECK_BYTES;
         let mut cx = SourceCtx {
             now: ctx.now,
             rng: ctx.rng,
@@ -120,21 +135,23 @@ impl Runner {
         result
     }
 
-    /// Sets the condition. Its start time changes only with its reason.
+    /// Sets the condition that status shows. The condition's start time changes only if the reason
+    /// does.
     pub fn report(&mut self, reason: Reason, detail: String, now: Now) {
         self.condition.update(reason, detail, now);
     }
 
     /// Polls the source until it is idle or the buffers are full.
-    pub fn fill(&mut self, ctx: &mut Ctx<'_>) -> Result<(), SourceError> {
+    pub fn poll_source(&mut self, ctx: &mut Ctx<'_>) -> Result<(), SourceError> {
         if self.awaited_save.take_if(|generation| ctx.lane.reached(*generation)).is_some() {
             self.handle_event(ctx, SourceEvent::Saved)?;
         }
-        self.is_blocked = self.must_wait(ctx);
+        self.is_blocked = self.must_wait_for_acks(ctx);
         if self.is_blocked || !self.memory.has_oversized_input() {
             return self.poll(ctx);
         }
-        // An oversized message gets batches of its own, so that their acks free the slot.
+        // Put an oversized message into batches of its own, so that the oversize permit can be
+        // returned as soon as those are acked.
         self.seal(ctx);
         let (first, before) = (self.delivery.producer.batches(), self.delivery.producer.bytes());
         self.poll(ctx)?;
@@ -146,7 +163,7 @@ impl Runner {
     }
 
     fn poll(&mut self, ctx: &mut Ctx<'_>) -> Result<(), SourceError> {
-        for _ in 0..STEPS_PER_TURN {
+        for _ in 0..POLLS_PER_TURN {
             let polled = self.call(ctx, |source, cx| source.poll(cx))?;
             if polled == Polled::Seal || self.delivery.producer.is_full() {
                 self.seal(ctx);
@@ -155,12 +172,12 @@ impl Runner {
                 return Ok(());
             }
             let open = self.delivery.producer.open_bytes();
-            if open >= self.checked_at + STEP_BYTES || open == 0 {
-                self.checked_at = open;
-                if self.must_wait(ctx) {
-                    // The acks of this batch make room.
+            if open >= self.bytes_at_last_check + BUDGET_CHECK_BYTES || open == 0 {
+                self.bytes_at_last_check = open;
+                if self.must_wait_for_acks(ctx) {
+                    // Seal the open batch, because only its acks can free its memory.
                     self.seal(ctx);
-                    if self.must_wait(ctx) {
+                    if self.must_wait_for_acks(ctx) {
                         return Ok(());
                     }
                 }
@@ -171,14 +188,16 @@ impl Runner {
         Ok(())
     }
 
-    /// The buffers or the send window are full, and acks are pending that will make room.
-    fn must_wait(&mut self, ctx: &mut Ctx<'_>) -> bool {
-        let Delivery { plan, producer, .. } = &mut self.delivery;
+    /// Whether the source must stop appending until acks arrive, because the buffer budget or the
+    /// send window is used up. It never waits if no ack is pending.
+    fn must_wait_for_acks(&mut self, ctx: &mut Ctx<'_>) -> bool {
+        let FeedDelivery { plan, producer, .. } = &mut self.delivery;
         if producer.is_empty() {
             return false;
         }
         let input = self.source.input();
-        // Withholding a credit bounds the other sources.
+        // A source that uses credits is held back by getting none, so the window is checked here
+        // only for the other sources.
         let window = producer.window().saturating_mul(plan.max_batch_bytes as usize);
         if !input.uses_credits && (producer.pending_bytes() >= window || producer.is_window_full())
         {
@@ -194,30 +213,32 @@ impl Runner {
             return;
         }
         let in_flight = self.delivery.producer.in_flight();
-        let most = self.delivery.producer.window();
-        // An ack opens the window again, and brings a turn.
-        if has_messages && in_flight >= most {
+        let limit = self.delivery.producer.window();
+        // The send window is full, so keep the batch open. The next ack frees the window and gives
+        // the feed a turn.
+        if has_messages && in_flight >= limit {
             return;
         }
-        let patience = self.extra_linger();
-        let open = Open { patience, ..Open::new(has_messages, in_flight, most) };
+        let extra_linger = self.extra_linger();
+        let open = Open { patience: extra_linger, ..Open::new(has_messages, in_flight, limit) };
         match self.linger.until(ctx.now.mono, open) {
             Some(until) => ctx.wake(Some(until)),
             None => self.seal(ctx),
         }
     }
 
-    /// The source's extra linger, unless batches queue up: then small ones fill the sends better.
+    /// The extra linger time that the source asks for while it has a backlog. It is zero if batches
+    /// already queue up, because the queues can then merge small batches into full sends.
     pub fn extra_linger(&self) -> Duration {
-        let most = QUEUED_BATCHES * self.delivery.plan.max_batch_bytes as usize;
-        match self.delivery.producer.pending_bytes() <= most {
+        let limit = MAX_QUEUED_FOR_LINGER * self.delivery.plan.max_batch_bytes as usize;
+        match self.delivery.producer.pending_bytes() <= limit {
             true => self.source.unsealed().linger,
             false => Duration::ZERO,
         }
     }
 
     fn seal(&mut self, ctx: &Ctx<'_>) {
-        let Delivery { producer, barrier, state, .. } = &mut self.delivery;
+        let FeedDelivery { producer, barrier, state, .. } = &mut self.delivery;
         let (messages, unsealed) = (producer.open_messages(), self.source.unsealed());
         if messages == 0 && !unsealed.moves_position {
             return;
@@ -225,7 +246,7 @@ impl Runner {
         if let Some(time) = unsealed.event_time.filter(|_| messages > 0) {
             self.stages.read.add(Duration::from_micros(ctx.now.wall.0.saturating_sub(time)));
         }
-        self.checked_at = 0;
+        self.bytes_at_last_check = 0;
         state.clean_stop &= messages == 0;
         self.linger.closed(ctx.now.mono, producer.open_bytes());
         let id = producer.close(ctx.now.mono);
@@ -233,9 +254,10 @@ impl Runner {
         self.source.sealed(id, messages);
     }
 
-    /// Moves the barrier over the batches that are acked whole, and requests a save.
-    pub fn advance(&mut self, ctx: &mut Ctx<'_>) {
-        let Delivery { producer, barrier, .. } = &mut self.delivery;
+    /// Moves the ack barrier past the batches that are completely acked, tells the source, and
+    /// requests a save.
+    pub fn pass_acked_batches(&mut self, ctx: &mut Ctx<'_>) {
+        let FeedDelivery { producer, barrier, .. } = &mut self.delivery;
         let took = |took| self.stages.send.add(took);
         if let Some(below) = barrier.ack(ctx.now.mono, producer.complete(), took) {
             self.source.acked(below);
@@ -244,13 +266,14 @@ impl Runner {
         }
     }
 
-    /// Books the feed's memory and, if `may_read`, grants the reads that the source wants.
+    /// Records the feed's memory in the shard's budget. If `may_read`, it also reserves memory for
+    /// each read that the source wants, and gives the source a credit for it.
     pub fn account(&mut self, ctx: &mut Ctx<'_>, may_read: bool) -> Result<(), SourceError> {
         let mut starved_since = self.memory.starved_since.take();
         if ctx.budget.is_contended() && self.delivery.producer.is_empty() {
             self.delivery.producer.trim();
         }
-        for _ in 0..STEPS_PER_TURN {
+        for _ in 0..POLLS_PER_TURN {
             let (input, producer) = (self.source.input(), &mut self.delivery.producer);
             self.memory.account(ctx, producer, &input);
             let Some(bytes) = input.wanted.filter(|_| may_read) else { return Ok(()) };
@@ -264,7 +287,7 @@ impl Runner {
             }
             starved_since = None;
             self.handle_event(ctx, SourceEvent::Credit { linger: self.extra_linger() })?;
-            // The other sources make one read at a time.
+            // Only a source that ignores the send window may have several reads in flight.
             if !input.ignores_window {
                 return Ok(());
             }
@@ -273,7 +296,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Stops the source. Its appended messages are sealed, so the next start continues after them.
+    /// Stops the source. The messages that it has appended are sealed into a batch, so that its
+    /// next start continues after them.
     pub fn stop(&mut self, ctx: &mut Ctx<'_>, why: Stop) {
         self.awaited_save = None;
         self.call(ctx, |source, cx| source.stop(cx, why));
@@ -286,26 +310,27 @@ impl Runner {
 
     /// Discards every batch that is not acked; the source reads those messages again.
     pub fn rewind(&mut self, ctx: &mut Ctx<'_>) {
-        self.cover();
+        self.report_covered_messages();
         self.call(ctx, |source, cx| source.rewind(cx));
         self.delivery.discard(ctx);
     }
 
-    /// Tells `exactly_once` which messages the source would not read again.
-    pub fn cover(&mut self) {
+    /// Tells `exactly_once`, for each destination, which messages the source would not read again
+    /// after a restart. Those need no protection against repeats.
+    pub fn report_covered_messages(&mut self) {
         let acked = self.delivery.barrier.acked();
-        if let Some(once) = &mut self.delivery.producer.once {
-            once.cover(|dest| self.source.covered(acked, dest));
+        if let Some(exactly_once) = &mut self.delivery.producer.exactly_once {
+            exactly_once.cover(|dest| self.source.covered(acked, dest));
         }
     }
 
     /// Passes an operator's abandon command to the source.
     pub fn abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
         self.seal(ctx);
-        let earlier = self.abandoning.replace(command);
+        let earlier = self.abandon_command.replace(command);
         let result = self.call(ctx, |source, cx| source.abandon(cx, range.oldest, range.through));
         if let Err(why) = result {
-            self.abandoning = earlier;
+            self.abandon_command = earlier;
             answer(ctx, command, Err(Refused::Conflict(why)));
         }
     }
@@ -314,15 +339,18 @@ impl Runner {
     pub fn snapshot(&mut self, ctx: &mut Ctx<'_>, command: u64, request: SnapshotRequest) {
         let done = format!("the snapshot of {} is queued", request.table);
         match self.call(ctx, |source, cx| source.snapshot(cx, request)) {
-            Ok(()) => self.answers.push((command, self.delivery.save_now(ctx), done)),
+            Ok(()) => {
+                let generation = self.delivery.save_now(ctx);
+                self.unsaved_answers.push(UnsavedAnswer { command, generation, text: done });
+            }
             Err(why) => answer(ctx, command, Err(Refused::Conflict(why))),
         }
     }
 
-    /// Answers the commands whose outcome is on disk.
+    /// Answers the admin commands whose effect has been saved to disk.
     pub fn answer_saved(&mut self, ctx: &mut Ctx<'_>) {
-        while self.answers.first().is_some_and(|(_, saved_by, _)| ctx.lane.reached(*saved_by)) {
-            let (command, _, text) = self.answers.remove(0);
+        while self.unsaved_answers.first().is_some_and(|first| ctx.lane.reached(first.generation)) {
+            let UnsavedAnswer { command, text, .. } = self.unsaved_answers.remove(0);
             answer(ctx, command, Ok(text));
         }
     }
@@ -350,30 +378,31 @@ impl Runner {
             }
             Action::Committed(result) => {
                 delivery.barrier.end_commit(result.is_ok());
-                self.committed = Some(result);
+                self.commit_result = Some(result);
             }
             Action::Moved => {
                 delivery.barrier.record_progress(ctx.now.mono);
                 self.backoff.reset();
             }
             Action::NewEpoch => {
-                self.cover();
+                self.report_covered_messages();
                 self.delivery.begin_epoch(ctx);
             }
             Action::Discard => {
-                self.cover();
+                self.report_covered_messages();
                 self.delivery.discard(ctx);
             }
             Action::Abandon(through) => {
                 delivery.producer.abandon(ctx.now.mono, through);
-                self.advance(ctx);
+                self.pass_acked_batches(ctx);
             }
-            Action::Abandoned(outcome) => match (self.abandoning.take(), outcome) {
+            Action::Abandoned(outcome) => match (self.abandon_command.take(), outcome) {
                 (Some(command), Ok(text)) => {
                     delivery.state.last_abandon_at = ctx.now.wall.0;
                     let outcomes = &mut delivery.producer.outcomes;
                     outcomes.record((MessageOutcome::Lost, "abandoned"), 1, || text.clone());
-                    self.answers.push((command, delivery.save_now(ctx), text));
+                    let generation = delivery.save_now(ctx);
+                    self.unsaved_answers.push(UnsavedAnswer { command, generation, text });
                 }
                 (Some(command), Err(why)) => answer(ctx, command, Err(Refused::Conflict(why))),
                 (None, _) => {}
@@ -382,14 +411,14 @@ impl Runner {
     }
 }
 
-/// Answers an operator's command.
+/// Sends the answer to an operator's command to the control thread.
 pub(super) fn answer(ctx: &mut Ctx<'_>, order: u64, answer: Answer) {
     ctx.out.push(Output::ToControl(ShardMessage::CommandAnswered { order, answer }));
 }
 
 #[cfg(test)]
-impl Runner {
-    pub fn set_abandoning(&mut self, command: u64) {
-        self.abandoning = Some(command);
+impl SourceRunner {
+    pub fn set_abandon_command(&mut self, command: u64) {
+        self.abandon_command = Some(command);
     }
 }

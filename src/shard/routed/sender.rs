@@ -1,6 +1,7 @@
-//! The connections of a routed feed to its destination cluster, and which one takes a request.
+//! Holds a routed feed's connections to its destination cluster, and chooses the connection for
+//! each request.
 
-use super::sizing::Sizing;
+use super::sizing::SendSizer;
 use crate::batch::FeedId;
 use crate::config::{DeliveryPlan, Settle};
 use crate::fanout::Failure as SendFailure;
@@ -19,31 +20,34 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::time::Millis;
 
-/// More queues than this that are ready to send do not make their sends any smaller.
-const MOST_COUNTED_QUEUES: usize = 16;
+/// The pacing allowance is divided among the queues that are ready to send, counting at most this
+/// many. More queues do not make the sends any smaller.
+const MAX_COUNTED_QUEUES: usize = 16;
 
-/// Sends the producer's requests.
-pub(super) struct Sender {
+/// Takes requests from the producer and sends each on a suitable connection.
+pub(super) struct RequestSender {
     feed: FeedId,
     /// Connections to the configured addresses.
     conns: NodeConns,
     pub leaders: LeaderCache,
-    /// Since when no connection is up.
+    /// The time since which no connection to the destination cluster has been up.
     pub down_since: Option<Millis>,
-    /// Requests are due, but the path has no room. The pipeline gives the feed a turn when it has.
+    /// Whether requests are due but pacing allows no more bytes in flight to this cluster. The
+    /// pipeline gives the feed a turn when there is room again.
     pub waits_for_path: bool,
     unreachable: Option<ConnFailure>,
-    /// A request whose partition's primary cannot be reached, and why.
+    /// The token of a request whose partition's primary cannot be reached, with the connection
+    /// error.
     no_primary: Option<(Token, ConnFailure)>,
-    /// The reply limit of a poll for one message.
+    /// The largest reply, in bytes, that is accepted for a poll of a single message.
     poll_limit: u64,
-    sizing: Sizing,
+    sizing: SendSizer,
     settle: Settle,
 }
 
-impl Sender {
-    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, plan: &DeliveryPlan) -> Sender {
-        Sender {
+impl RequestSender {
+    pub fn new(ctx: &mut Ctx<'_>, dialer: Dialer, plan: &DeliveryPlan) -> RequestSender {
+        RequestSender {
             feed: dialer.feed,
             conns: NodeConns::new(ctx, &dialer, None),
             leaders: LeaderCache::new(dialer),
@@ -52,22 +56,24 @@ impl Sender {
             unreachable: None,
             no_primary: None,
             poll_limit: u64::from(plan.max_batch_bytes) + TOPIC_REPLY,
-            sizing: Sizing::new(plan),
+            sizing: SendSizer::new(plan),
             settle: plan.to.settle,
         }
     }
 
-    /// Why no connection is up, if that is known.
+    /// The error of the last connection that failed, while no connection is up.
     pub fn unreachable(&self) -> Option<&ConnFailure> {
         self.unreachable.as_ref()
     }
 
-    /// Why the primary of a partition cannot be reached, if that holds a request.
+    /// The connection error, while a request waits because its partition's primary cannot be
+    /// reached.
     pub fn no_primary(&self) -> Option<&ConnFailure> {
         self.no_primary.as_ref().map(|(_, cause)| cause)
     }
 
-    /// Learns from a reply where its requests should go. Returns a log line if that changes.
+    /// Updates the send sizes and the known leaders from a reply. Returns a line for the log if
+    /// requests will go to another node.
     pub fn handle_reply(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -79,7 +85,7 @@ impl Sender {
             self.sizing.handle_reply(ctx.now, queue, reply.as_ref().err());
         }
         if let Some(cause) = ctx.conns.no_primary() {
-            // Every other node would lead to the same primary.
+            // Do not look for another leader, because every node would name the same primary.
             self.no_primary = Some((token, cause.clone()));
             return None;
         }
@@ -87,7 +93,8 @@ impl Sender {
         self.leaders.handle_reply(ctx, conn, token, reply)
     }
 
-    /// `fault` is the cause, unless the daemon has closed the connection.
+    /// Handles a connection that has ended. `fault` is the cause, or `None` if the daemon closed
+    /// it.
     pub fn handle_conn_down(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -97,26 +104,28 @@ impl Sender {
         self.conns.handle_down(ctx, &self.leaders.dialer, conn);
         self.leaders.handle_conn_down(ctx, conn);
         if let Some(cause) = fault {
-            self.unreachable = self.any_up(ctx).is_none().then(|| cause.clone());
+            self.unreachable = self.any_live_connection(ctx).is_none().then(|| cause.clone());
         }
     }
 
-    /// Probes new nodes and, if `may_send`, makes every request that is due.
+    /// Probes newly found nodes and, if `may_send`, sends every request that is due.
     pub fn send(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, may_send: bool) {
         self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
-        let Some(fallback) = self.any_up(ctx) else {
+        let Some(fallback) = self.any_live_connection(ctx) else {
             self.down_since.get_or_insert(ctx.now.mono);
             return;
         };
-        (self.down_since, self.unreachable) = (None, None);
+        self.down_since = None;
+        self.unreachable = None;
         self.no_primary.take_if(|_| producer.is_empty());
-        if let Some(once) = &mut producer.once {
-            once.set_settle(self.settle.among(self.leaders.may_have_several(ctx, fallback)));
+        if let Some(exactly_once) = &mut producer.exactly_once {
+            exactly_once
+                .set_settle(self.settle.among(self.leaders.may_have_several(ctx, fallback)));
         }
         let path = ctx.conns.slot(fallback).path;
         let is_path_full = ctx.conns.paths.is_full(path);
         loop {
-            let ready = producer.ready_queues(MOST_COUNTED_QUEUES);
+            let ready = producer.ready_queues(MAX_COUNTED_QUEUES);
             let allowance = ctx.conns.paths.allowance(path, ready + self.sizing.outstanding());
             producer.set_bounds(self.sizing.bounds(allowance, is_path_full));
             let wanted_bytes = producer.pending_bytes() as u64;
@@ -157,10 +166,11 @@ impl Sender {
         }
     }
 
-    /// The token by whose leader a request goes, if it may. Topic lookups go to a configured
-    /// address, because only those are trusted for a topic's identity.
+    /// The token under which the leader for this request is cached, or `None` if the request must
+    /// go to a configured address. Topic lookups always do, because only those addresses are
+    /// trusted to tell a topic's identity.
     fn leader(&self, ctx: &Ctx<'_>, producer: &Producer, next: &ProducerRequest) -> Option<Token> {
-        // A poll goes where the sends of its partition go.
+        // A poll goes to the same node as the sends for its partition.
         let polled =
             || read_back(producer, next).map_or(producer.polled_queue(), |(queue, _)| queue);
         let token = if is_poll(next) { Token::Send(polled()?) } else { next.token };
@@ -169,13 +179,14 @@ impl Sender {
         let is_allowed = match (token, &next.request) {
             (Token::Send(_), _) => is_trusted,
             (_, Request::Topic { .. }) => false,
-            // Before any topic is known, a node cannot be probed.
+            // A node is probed by comparing a known topic. Until one is known, the node must be
+            // used without a probe.
             _ => is_trusted || producer.identity(None).is_none(),
         };
         is_allowed.then_some(token)
     }
 
-    fn any_up(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
+    fn any_live_connection(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
         let leaders = self.leaders.all().filter(|conn| self.leaders.trusts(ctx, *conn));
         self.conns.all().chain(leaders).find(|conn| ctx.conns.is_up(*conn))
     }
@@ -185,10 +196,11 @@ fn is_poll(next: &ProducerRequest) -> bool {
     matches!(next.request, Request::Poll { .. })
 }
 
-/// The queue and the reply limit of a poll of `exactly_once`.
+/// If the request is a poll with which `exactly_once` reads a partition back, returns the queue of
+/// that partition and the largest acceptable reply.
 fn read_back(producer: &Producer, next: &ProducerRequest) -> Option<(Option<QueueId>, u64)> {
     let Token::Ensure(dest) = next.token else { return None };
-    producer.once.as_ref()?.polled(dest)
+    producer.exactly_once.as_ref()?.polled(dest)
 }
 
 /// Whether a reply counts as an error of the feed.
@@ -196,8 +208,9 @@ pub(super) fn is_error(producer: &Producer, token: Token, reply: &Result<Reply, 
     match (token, reply) {
         // A lost connection is counted once, when it goes down.
         (_, Ok(_) | Err(Failure::Lost)) => false,
-        // A missing topic, one that exists by now and a server without options are all answers.
-        // So is a denied stream, which may exist.
+        // These refusals are normal while a topic is created: the topic is missing, it exists
+        // already, or the server has no topic options. So is a denied creation of the stream,
+        // because the stream may exist.
         (Token::Ensure(dest), Err(Failure::Refused(code))) => {
             let error = ServerError { code: *code };
             let is_denied_stream = error.is_unauthorized() && producer.creates_stream(dest);
@@ -210,7 +223,7 @@ pub(super) fn is_error(producer: &Producer, token: Token, reply: &Result<Reply, 
     }
 }
 
-/// The driver's failure in the producer's terms.
+/// Converts the driver's failure into the producer's type.
 pub(super) fn send_failure(failure: Failure) -> SendFailure {
     match failure {
         Failure::Refused(code) => SendFailure::Refused(code),

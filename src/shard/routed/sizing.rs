@@ -13,52 +13,57 @@ use crate::shard::event::Failure;
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Now;
 
-/// More connections gain nothing unless TCP's window limits them.
+/// The most connections to use on a short path. More of them help only on a long path, where TCP's
+/// window limits each one.
 const NEARBY_CONNECTIONS: usize = 4;
 
 #[derive(Debug)]
-pub(super) struct Sizing {
-    /// The bytes of a full batch, and the most of a send.
-    batch: u64,
-    most: u64,
+pub(super) struct SendSizer {
+    /// The size of a full batch, in bytes.
+    batch_bytes: u64,
+    /// The size of the largest send that the configuration allows, in bytes.
+    max_send_bytes: u64,
     size: SendSize,
-    /// The latest send may have failed because of its size, so it is retried in batches.
+    /// Whether the latest send failed in a way that its size may have caused. Sends are then split
+    /// into parts of at most two batches.
     has_failed: bool,
-    outstanding: BTreeMap<QueueId, Sent>,
+    outstanding: BTreeMap<QueueId, TimedSend>,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct TimedSend {
     at: Now,
     bytes: u64,
     is_probe: bool,
 }
 
-impl Sizing {
-    pub fn new(plan: &DeliveryPlan) -> Sizing {
-        let (batch, most) = (plan.max_batch_bytes.into(), plan.max_send_bytes.into());
-        Sizing {
-            batch,
-            most,
+impl SendSizer {
+    pub fn new(plan: &DeliveryPlan) -> SendSizer {
+        let (batch_bytes, max_send_bytes) =
+            (plan.max_batch_bytes.into(), plan.max_send_bytes.into());
+        SendSizer {
+            batch_bytes,
+            max_send_bytes,
             size: SendSize::default(),
             has_failed: false,
             outstanding: BTreeMap::new(),
         }
     }
 
-    /// The bounds of a send for which the path allows `allowance` bytes. A batch above that is
-    /// split only on a full path, where it would lengthen a queue.
+    /// The size limits for the next send, when pacing allows it `allowance` bytes. A batch above
+    /// the allowance is split only if the path is full, because there it would add to the queueing
+    /// delay.
     pub fn bounds(&self, allowance: u64, is_path_full: bool) -> SendBounds {
-        let merged = self.size.bytes().max(self.batch).min(self.most);
-        let split = match self.most > self.batch {
+        let merged = self.size.bytes().max(self.batch_bytes).min(self.max_send_bytes);
+        let split = match self.max_send_bytes > self.batch_bytes {
             true if self.size.wants_probe() && !is_path_full => SMALL as usize,
-            true if self.has_failed => 2 * self.batch as usize,
+            true if self.has_failed => 2 * self.batch_bytes as usize,
             _ => usize::MAX,
         };
         SendBounds {
             merged: merged.min(allowance) as usize,
             split: if is_path_full { split.min(allowance as usize) } else { split },
-            window_factor: (merged / self.batch.max(1)).max(1) as usize,
+            window_factor: (merged / self.batch_bytes.max(1)).max(1) as usize,
         }
     }
 
@@ -66,7 +71,7 @@ impl Sizing {
         self.outstanding.len()
     }
 
-    /// How many connections the outstanding sends are worth.
+    /// The number of connections over which the outstanding sends should be spread.
     pub fn connections(&self) -> usize {
         let fills_long_path = self.size.delay().is_some_and(|delay| delay >= LONG_PATH)
             && self.outstanding.values().any(|sent| sent.bytes > SMALL);
@@ -75,18 +80,21 @@ impl Sizing {
 
     pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize, is_path_full: bool) {
         let is_probe = self.size.wants_probe() && !is_path_full;
-        self.outstanding.insert(queue, Sent { at: now, bytes: bytes as u64, is_probe });
+        self.outstanding.insert(queue, TimedSend { at: now, bytes: bytes as u64, is_probe });
     }
 
     pub fn handle_reply(&mut self, now: Now, queue: QueueId, failure: Option<&Failure>) {
-        let Some(Sent { at, bytes, is_probe }) = self.outstanding.remove(&queue) else { return };
+        let Some(TimedSend { at, bytes, is_probe }) = self.outstanding.remove(&queue) else {
+            return;
+        };
         match failure {
             None => self.size.handle_reply(bytes, now.since(at), is_probe),
             Some(Failure::TimedOut) => self.size.restart(),
             Some(&Failure::Refused(code)) if ServerError { code }.is_too_large() => {
                 self.size.handle_too_large(bytes);
             }
-            // After a reset, the search for the frame limit needs the same size again.
+            // Keep the size. After a connection reset, the search for the server's frame limit must
+            // try the same size again.
             Some(_) => return,
         }
         self.has_failed = failure.is_some();

@@ -54,15 +54,15 @@ impl RoutedFeed {
     }
 
     pub fn is_paused(&self) -> bool {
-        self.stage == Stage::Paused
+        self.stage == RoutedStage::Paused
     }
 
     pub fn is_backing_off(&self) -> bool {
-        matches!(self.stage, Stage::Backoff { .. })
+        matches!(self.stage, RoutedStage::Backoff { .. })
     }
 
-    pub fn set_abandoning(&mut self, command: u64) {
-        self.runner.set_abandoning(command);
+    pub fn set_abandon_command(&mut self, command: u64) {
+        self.runner.set_abandon_command(command);
     }
 }
 

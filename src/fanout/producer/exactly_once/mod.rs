@@ -22,9 +22,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use self::partition::Partition;
-use self::topic::{NOT_REPLAYED, READ_BYTES, Save, Shared, Topic};
-use super::refresh::Refresh;
+use self::partition::ReadBackPartition;
+use self::topic::{NOT_REPLAYED, OffsetsSaveState, READ_BYTES, ReadBackShared, ReadBackTopic};
+use super::refresh::TopicRefresh;
 use super::topics::LookupCtx;
 use super::{ProducerRequest, Token};
 use crate::batch::TopicName;
@@ -41,7 +41,7 @@ const MAX_FOUND: usize = 1 << 20;
 /// The most partitions whose offsets are saved (I5).
 const MAX_SAVED: usize = 1 << 14;
 /// The most outstanding requests.
-const AT_ONCE: usize = 4;
+const MAX_OUTSTANDING_LOOKUPS: usize = 4;
 /// A partition without a send for this long is no longer tracked. Its saved offset would otherwise
 /// fall behind other writers, and behind retention.
 const IDLE: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ const QUIET_PERIODS: u32 = 10;
 
 /// What is saved with each checkpoint. This layout is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Offsets {
+pub(crate) struct ReadBackOffsets {
     pub tag: u64,
     /// The messages that the feed has counted as delivered, and that the checkpoint does not cover.
     pub counted: u64,
@@ -71,8 +71,8 @@ struct Asked {
 /// The state of one feed.
 #[derive(Debug, Default)]
 pub(crate) struct ExactlyOnce {
-    shared: Shared,
-    topics: BTreeMap<u64, Topic>,
+    shared: ReadBackShared,
+    topics: BTreeMap<u64, ReadBackTopic>,
     /// The topics that need a request or a save before their next send.
     waiting: BTreeMap<DestId, u64>,
     asked: BTreeMap<DestId, Asked>,
@@ -92,12 +92,16 @@ pub(crate) struct ExactlyOnce {
 
 impl ExactlyOnce {
     /// Continues from saved offsets. A send of the previous process may still be on its way.
-    pub fn new(now: Millis, Offsets { tag, counted, starts }: Offsets) -> ExactlyOnce {
-        let mut shared = Shared { tag, counted, room: MAX_FOUND, ..Shared::default() };
-        let mut topics = BTreeMap::<u64, Topic>::new();
+    pub fn new(
+        now: Millis,
+        ReadBackOffsets { tag, counted, starts }: ReadBackOffsets,
+    ) -> ExactlyOnce {
+        let mut shared =
+            ReadBackShared { tag, counted, room: MAX_FOUND, ..ReadBackShared::default() };
+        let mut topics = BTreeMap::<u64, ReadBackTopic>::new();
         for (key, starts) in starts {
             let topic = topics.entry(key).or_default();
-            let open = |(id, start)| (id, Partition::new(now, start, None));
+            let open = |(id, start)| (id, ReadBackPartition::new(now, start, None));
             topic.partitions = starts.into_iter().map(open).collect();
             topic.unsettled_at = Some(now);
             topic.rewind(&mut shared);
@@ -131,19 +135,20 @@ impl ExactlyOnce {
     }
 
     /// A save begins. After the last one of an orderly stop, idle partitions need no read.
-    pub fn begin_save(&mut self, is_last: bool) -> Offsets {
-        let Shared { tag, counted, .. } = self.shared;
-        let (mut all, mut room) = (Offsets { tag, counted, ..Offsets::default() }, MAX_SAVED);
+    pub fn begin_save(&mut self, is_last: bool) -> ReadBackOffsets {
+        let ReadBackShared { tag, counted, .. } = self.shared;
+        let (mut all, mut room) =
+            (ReadBackOffsets { tag, counted, ..ReadBackOffsets::default() }, MAX_SAVED);
         for (key, topic) in &mut self.topics {
-            if topic.save == Save::Wanted {
-                topic.save = Save::Begun;
+            if topic.save == OffsetsSaveState::Wanted {
+                topic.save = OffsetsSaveState::Begun;
             }
             if is_last {
                 topic.close_idle(Millis(u64::MAX));
             }
             let starts: BTreeMap<_, _> = topic.starts().into_iter().take(room).collect();
             room -= starts.len();
-            all.counted += topic.partitions.values().map(Partition::uncovered).sum::<u64>();
+            all.counted += topic.partitions.values().map(ReadBackPartition::uncovered).sum::<u64>();
             all.starts.extend((!starts.is_empty()).then_some((*key, starts)));
         }
         all
@@ -151,8 +156,8 @@ impl ExactlyOnce {
 
     /// The save that began last is on disk.
     pub fn handle_saved(&mut self) {
-        let begun = self.topics.values_mut().filter(|topic| topic.save == Save::Begun);
-        begun.for_each(|topic| topic.save = Save::Done);
+        let begun = self.topics.values_mut().filter(|topic| topic.save == OffsetsSaveState::Begun);
+        begun.for_each(|topic| topic.save = OffsetsSaveState::Done);
     }
 
     /// Whether the offsets must be saved at once.
@@ -242,11 +247,11 @@ impl ExactlyOnce {
     pub(super) fn poll_request(
         &mut self,
         cx: &mut LookupCtx<'_>,
-        tokens: &mut Refresh,
+        tokens: &mut TopicRefresh,
     ) -> Option<ProducerRequest> {
         self.release(cx);
         match self.poll_send(cx) {
-            Some(send) => Some(ProducerRequest::of_send(send, cx.table)),
+            Some(send) => Some(ProducerRequest::of_send(send, cx.destinations)),
             None if cx.queues.is_draining() => None,
             None => self.poll_read(cx, tokens),
         }
@@ -256,7 +261,7 @@ impl ExactlyOnce {
     pub(super) fn handle_reply(
         &mut self,
         cx: &mut LookupCtx<'_>,
-        tokens: &mut Refresh,
+        tokens: &mut TopicRefresh,
         token: Token,
         reply: &Result<Reply, Failure>,
     ) -> bool {
@@ -269,7 +274,7 @@ impl ExactlyOnce {
         };
         let Some(Asked { partition, .. }) = self.asked.remove(&dest) else { return false };
         tokens.release(dest);
-        let record = cx.table.at_mut(dest);
+        let record = cx.destinations.at_mut(dest);
         if let Some(failure) = reply.as_ref().err().filter(|it| it.counts()) {
             let right = if partition.is_some() { Right::Poll } else { Right::ReadTopic };
             let text = format!("exactly_once: {}", failure.describe(right, &record.topic));
@@ -302,7 +307,7 @@ impl ExactlyOnce {
         let rows = info.filter(|_| used < MAX_SAVED / 2).into_iter().flat_map(|it| &it.partitions);
         for id in rows.map(|row| row.id).chain([wanted]) {
             let end = info.and_then(|info| info.partition(id)).map_or(0, |row| row.end());
-            let new = || Partition::new(now, Some(end), self.retagged_below);
+            let new = || ReadBackPartition::new(now, Some(end), self.retagged_below);
             topic.partitions.entry(id).or_insert_with(new);
         }
         topic.request_save(&mut self.shared);
@@ -314,12 +319,12 @@ impl ExactlyOnce {
             let topic = self.topics.entry(*key).or_default();
             let is_done = match topic.wanted {
                 Some((id, _)) => topic.is_ready(id),
-                None => !topic.partitions.values().any(Partition::must_read),
+                None => !topic.partitions.values().any(ReadBackPartition::must_read),
             };
             if is_done {
                 topic.release();
-                cx.table.at_mut(*dest).is_held = false;
-                cx.queues.refresh(cx.now, cx.table, *dest);
+                cx.destinations.at_mut(*dest).is_held = false;
+                cx.queues.refresh(cx.now, cx.destinations, *dest);
             }
             !is_done
         });
@@ -328,15 +333,16 @@ impl ExactlyOnce {
     /// Takes sends from the queues until one has messages that its topic lacks, and may go.
     fn poll_send(&mut self, cx: &mut LookupCtx<'_>) -> Option<Send> {
         loop {
-            let send = cx.queues.next(cx.now, cx.table)?;
-            let (record, queue, id) = (cx.table.at_mut(send.dest), send.lane, send.partition);
+            let send = cx.queues.next(cx.now, cx.destinations)?;
+            let (record, queue, id) =
+                (cx.destinations.at_mut(send.dest), send.lane, send.partition);
             let key = key_of(&record.topic);
             let topic = self.topics.entry(key).or_default();
             topic.dest.get_or_insert_with(|| (send.dest, record.topic.clone()));
             if !topic.is_ready(id) {
                 (topic.wanted, record.is_held) = (Some((id, queue)), true);
                 self.waiting.insert(send.dest, key);
-                cx.queues.take_back(cx.now, cx.table, queue, &[]);
+                cx.queues.take_back(cx.now, cx.destinations, queue, &[]);
                 continue;
             }
             let parts = cx.queues.parts(queue);
@@ -345,7 +351,7 @@ impl ExactlyOnce {
             if let Some(found) = found.filter(|found| found.contains(&true)) {
                 self.skipped += found.iter().filter(|is_found| **is_found).count() as u64;
                 self.quiet_periods = 0;
-                cx.queues.take_back(cx.now, cx.table, queue, &found);
+                cx.queues.take_back(cx.now, cx.destinations, queue, &found);
                 continue;
             }
             let partition = topic.partitions.get_mut(&id)?;
@@ -359,9 +365,9 @@ impl ExactlyOnce {
     fn poll_read(
         &mut self,
         cx: &mut LookupCtx<'_>,
-        tokens: &mut Refresh,
+        tokens: &mut TopicRefresh,
     ) -> Option<ProducerRequest> {
-        if self.asked.len() >= AT_ONCE {
+        if self.asked.len() >= MAX_OUTSTANDING_LOOKUPS {
             return None;
         }
         let has_single = self.asked.values().any(|asked| asked.is_single);
@@ -369,7 +375,7 @@ impl ExactlyOnce {
             let topic = self.topics.get_mut(key)?;
             let is_single = topic.polls_singly();
             // A topic without facts is being looked up, with the same token.
-            let is_free = cx.table.at(dest).facts.is_some() && !tokens.is_outstanding(dest);
+            let is_free = cx.destinations.at(dest).facts.is_some() && !tokens.is_outstanding(dest);
             if !is_free || cx.now < topic.due_at(self.shared.settle) || is_single && has_single {
                 continue;
             }
@@ -380,7 +386,7 @@ impl ExactlyOnce {
             self.asked.insert(dest, Asked { partition, queue, is_single });
             tokens.claim(dest);
             // A reply above the limit closes its connection.
-            let suspect = partition.is_some() || cx.table.at(dest).is_suspect();
+            let suspect = partition.is_some() || cx.destinations.at(dest).is_suspect();
             return Some(ProducerRequest { token: Token::Ensure(dest), request, suspect });
         }
         None
@@ -409,7 +415,7 @@ impl ExactlyOnce {
         topic.partitions.entry(id).and_modify(|partition| partition.handle_failure(is_unknown));
         topic.unsettled_at = is_unknown.then_some(cx.now).or(topic.unsettled_at);
         // A follower or a starting server refuses sends, and may have answered the reads.
-        topic.verify(Partition::is_unconfirmed);
+        topic.verify(ReadBackPartition::is_unconfirmed);
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::fanout::queues::QueueId;
-use crate::fanout::stamp::Stamp;
+use crate::fanout::stamp::MessageStamp;
 use crate::iggy_wire::{Polled, Record, Relay, Verify, record};
 use crate::sabotage::UnitSabotage;
 use crate::time::Millis;
@@ -15,7 +15,7 @@ const MAX_UNCOVERED: usize = 1024;
 
 /// Why a partition is read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ReadBackPurpose {
     /// The server may have crashed, or an earlier read may have ended too early.
     Verify,
     /// The outcome of a send is unknown.
@@ -27,8 +27,8 @@ pub(super) enum Purpose {
 }
 
 #[derive(Debug)]
-struct Read {
-    purpose: Purpose,
+struct ReadBack {
+    purpose: ReadBackPurpose,
     /// Where the read ends, once the first reply has joined the log to what was seen before.
     until: Option<u64>,
     /// The next reply answers a poll of this read.
@@ -37,7 +37,7 @@ struct Read {
 
 /// The effect of a reply to a poll.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ReadBackVerdict {
     Next,
     /// The node shows less than is known to exist. It may lag, or be starting.
     Behind,
@@ -47,7 +47,7 @@ pub(super) enum Verdict {
 
 /// An outstanding send.
 #[derive(Debug)]
-struct Sending {
+struct StampedSend {
     /// The batch and the message count of each group.
     parts: Vec<(u64, u32)>,
     /// The source has gone back since, so a read will find these messages.
@@ -56,7 +56,7 @@ struct Sending {
 }
 
 #[derive(Debug)]
-pub(super) struct Partition {
+pub(super) struct ReadBackPartition {
     /// Every own message below this offset was acked or read. `None` from a doubt to the next ack.
     next: Option<u64>,
     /// The message before `next`, by [`identity`].
@@ -66,18 +66,18 @@ pub(super) struct Partition {
     /// A message of a batch below this one may be missing before later ones, or be there twice. A
     /// replay must then skip nothing, or an old value of a key could come last.
     unsafe_below: Option<u64>,
-    read: Option<Read>,
+    read: Option<ReadBack>,
     /// `next` comes from a read, and no ack has shown that the leader's log ends there.
     is_unconfirmed: bool,
-    sending: Option<Sending>,
+    sending: Option<StampedSend>,
     /// The queue of the latest send, which knows the leader.
     pub queue: Option<QueueId>,
     pub used_at: Millis,
 }
 
-impl Partition {
-    pub fn new(now: Millis, next: Option<u64>, unsafe_below: Option<u64>) -> Partition {
-        Partition {
+impl ReadBackPartition {
+    pub fn new(now: Millis, next: Option<u64>, unsafe_below: Option<u64>) -> ReadBackPartition {
+        ReadBackPartition {
             next,
             last: None,
             uncovered: BTreeMap::new(),
@@ -127,7 +127,7 @@ impl Partition {
         self.uncovered.is_empty()
             && self.unsafe_below.is_none()
             && self.sending.is_none()
-            && self.read.as_ref().is_none_or(|read| read.purpose == Purpose::Verify)
+            && self.read.as_ref().is_none_or(|read| read.purpose == ReadBackPurpose::Verify)
     }
 
     pub fn must_read(&self) -> bool {
@@ -139,15 +139,18 @@ impl Partition {
     }
 
     /// Begins a read, or begins the current one again at the same offset.
-    pub fn read_again(&mut self, purpose: Purpose) {
+    pub fn read_again(&mut self, purpose: ReadBackPurpose) {
         let purpose = match self.read.take() {
-            Some(read) if purpose == Purpose::Verify || read.purpose == Purpose::Replay => {
+            Some(read)
+                if purpose == ReadBackPurpose::Verify
+                    || read.purpose == ReadBackPurpose::Replay =>
+            {
                 read.purpose
             }
-            None if purpose == Purpose::Verify && self.next.is_none() => return,
+            None if purpose == ReadBackPurpose::Verify && self.next.is_none() => return,
             _ => purpose,
         };
-        self.read = Some(Read { purpose, until: None, is_asked: false });
+        self.read = Some(ReadBack { purpose, until: None, is_asked: false });
     }
 
     /// The source goes back to its checkpoint, and has to find its messages from `start` on.
@@ -155,7 +158,7 @@ impl Partition {
         (self.next, self.last, self.unsafe_below) = (start, None, None);
         self.uncovered.clear();
         self.sending.iter_mut().for_each(|sending| sending.is_rewound = true);
-        self.read_again(Purpose::Replay);
+        self.read_again(ReadBackPurpose::Replay);
     }
 
     /// Gives up what is known. `batches` have been closed so far.
@@ -187,11 +190,13 @@ impl Partition {
     pub fn handle_polled(
         &mut self,
         polled: &Polled,
-        mut found: impl FnMut(&Purpose, Stamp, u64) -> Result<(), &'static str>,
-    ) -> Verdict {
-        let (Some(before), Some(read)) = (self.next, &mut self.read) else { return Verdict::Next };
+        mut found: impl FnMut(&ReadBackPurpose, MessageStamp, u64) -> Result<(), &'static str>,
+    ) -> ReadBackVerdict {
+        let (Some(before), Some(read)) = (self.next, &mut self.read) else {
+            return ReadBackVerdict::Next;
+        };
         let Ok(records) = record::scan(&polled.records, Verify::FramingOnly) else {
-            return Verdict::Behind;
+            return ReadBackVerdict::Behind;
         };
         let is_unwritten = polled.current_offset == 0 && polled.count == 0;
         let end = if is_unwritten { 0 } else { polled.current_offset.saturating_add(1) };
@@ -204,44 +209,49 @@ impl Partition {
             match (known, messages.peek().map(|it| it.offset)) {
                 (Some(seen), _) if self.last.is_none_or(|last| last == seen) => {}
                 (None, None) if self.last.is_none() && end == before => {}
-                (None, None) => return Verdict::Behind,
+                (None, None) => return ReadBackVerdict::Behind,
                 (None, Some(first)) if self.last.is_none() && first == before => {}
-                _ => return Verdict::Doubt("retention or a crash has removed messages there"),
+                _ => {
+                    return ReadBackVerdict::Doubt(
+                        "retention or a crash has removed messages there",
+                    );
+                }
             }
         }
-        let acked = if let Purpose::Audit(acked) = &read.purpose { acked.clone() } else { 0..0 };
+        let acked =
+            if let ReadBackPurpose::Audit(acked) = &read.purpose { acked.clone() } else { 0..0 };
         let (until, mut next) = (*read.until.get_or_insert(end.max(acked.end)), before);
         for message in messages {
             next = message.offset.saturating_add(1);
             (self.next, self.last) = (Some(next), Some(identity(message.id, message.user_headers)));
-            if let Some(stamp) = Stamp::read(message.user_headers)
+            if let Some(stamp) = MessageStamp::read(message.user_headers)
                 && !acked.contains(&message.offset)
                 && let Err(why) = found(&read.purpose, stamp, message.offset)
             {
-                return Verdict::Doubt(why);
+                return ReadBackVerdict::Doubt(why);
             }
         }
         if next < until && (is_first || next > before) {
-            return Verdict::Next;
+            return ReadBackVerdict::Next;
         }
         if next < acked.end {
-            return Verdict::Behind;
+            return ReadBackVerdict::Behind;
         }
         // Offsets that a crashed server has skipped may end the read below `until`.
         (self.read, self.is_unconfirmed) = (None, acked.is_empty());
-        Verdict::Next
+        ReadBackVerdict::Next
     }
 
     pub fn handle_send(&mut self, queue: QueueId, parts: Vec<(u64, u32)>, relay: &Relay) {
         let last = relay.frames().last().map(|(id, headers)| identity(id, headers));
         (self.sending, self.queue) =
-            (Some(Sending { parts, last, is_rewound: false }), Some(queue));
+            (Some(StampedSend { parts, last, is_rewound: false }), Some(queue));
     }
 
     pub fn handle_failure(&mut self, is_unknown: bool) {
         self.sending = None;
         if is_unknown {
-            self.read_again(Purpose::Unknown);
+            self.read_again(ReadBackPurpose::Unknown);
         }
     }
 
@@ -252,7 +262,7 @@ impl Partition {
 
     /// Returns how many of the acked messages a replay is bringing again.
     pub fn handle_ack(&mut self, base: u64) -> u64 {
-        let Some(Sending { parts, last, is_rewound }) = self.sending.take() else { return 0 };
+        let Some(StampedSend { parts, last, is_rewound }) = self.sending.take() else { return 0 };
         if is_rewound {
             return parts.iter().map(|(_, count)| u64::from(*count)).sum();
         }
@@ -262,7 +272,7 @@ impl Partition {
             end = end.saturating_add(count.into());
         }
         if self.is_unconfirmed && self.next.is_some_and(|next| next < base) {
-            self.read_again(Purpose::Audit(base..end));
+            self.read_again(ReadBackPurpose::Audit(base..end));
         } else {
             (self.next, self.last, self.is_unconfirmed) = (Some(end), last, false);
         }
@@ -272,5 +282,5 @@ impl Partition {
 
 /// Tells a message from one that has taken its offset.
 fn identity(id: u128, headers: &[u8]) -> u128 {
-    Stamp::read(headers).map_or(id, |stamp| stamp.position.0)
+    MessageStamp::read(headers).map_or(id, |stamp| stamp.position.0)
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::fanout::fixture::routed;
 use crate::fanout::producer::Producer;
 use crate::fanout::route::Columns;
-use crate::fanout::stamp::{Position, Stamp};
+use crate::fanout::stamp::{MessagePosition, MessageStamp};
 use crate::fanout::writer::{self, BatchWriter};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{Message, build_record};
@@ -28,15 +28,19 @@ impl Columns for Event {
     }
 }
 
-impl writer::Message for Event {
+impl writer::SourceMessage for Event {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
         (ID, 1_000)
     }
 
-    fn position(&mut self) -> Position {
-        if self.1 < 1000 { Position::stable(self.1 << 1) } else { Position::unstable(self.1 << 1) }
+    fn position(&mut self) -> MessagePosition {
+        if self.1 < 1000 {
+            MessagePosition::stable(self.1 << 1)
+        } else {
+            MessagePosition::unstable(self.1 << 1)
+        }
     }
 
     fn has_opaque_headers(&self) -> bool {
@@ -66,7 +70,7 @@ struct World {
     now: Millis,
     logs: BTreeMap<(String, u32), Log>,
     partitions: u32,
-    saved: Offsets,
+    saved: ReadBackOffsets,
     /// The checkpoint covers at most the batches below this one.
     covered: u64,
     doubts: Vec<String>,
@@ -86,7 +90,7 @@ impl World {
             now: Millis(0),
             logs: BTreeMap::new(),
             partitions,
-            saved: Offsets::default(),
+            saved: ReadBackOffsets::default(),
             covered: 0,
             doubts: Vec::new(),
             refused: None,
@@ -100,17 +104,17 @@ impl World {
 
     fn restart(&mut self) {
         (self.producer, self.covered) = (Producer::new(routed("")), 0);
-        self.producer.once = Some(Box::new(ExactlyOnce::new(self.now, self.saved.clone())));
-        self.once().set_settle(SETTLE);
+        self.producer.exactly_once = Some(Box::new(ExactlyOnce::new(self.now, self.saved.clone())));
+        self.exactly_once().set_settle(SETTLE);
     }
 
-    fn once(&mut self) -> &mut ExactlyOnce {
-        self.producer.once.as_mut().unwrap()
+    fn exactly_once(&mut self) -> &mut ExactlyOnce {
+        self.producer.exactly_once.as_mut().unwrap()
     }
 
     fn close(&mut self, events: &[(&'static str, u128)]) {
         let mut batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
-        let route = batch.bind(("public", "t"), &[("topic", false), ("stream", false)]).unwrap();
+        let route = batch.bind("public", "t", &[("topic", false), ("stream", false)]).unwrap();
         for (topic, number) in events {
             let Ok(()) = batch.append(&route, Event(topic, *number));
         }
@@ -138,11 +142,11 @@ impl World {
 
     fn save(&mut self, is_last: bool) {
         let covered = self.covered.min(self.producer.complete());
-        let once = self.producer.once.as_mut().unwrap();
-        once.cover(|_| covered);
-        self.saved = once.begin_save(is_last);
-        once.handle_saved();
-        self.doubts.extend(once.take_doubts());
+        let exactly_once = self.producer.exactly_once.as_mut().unwrap();
+        exactly_once.cover(|_| covered);
+        self.saved = exactly_once.begin_save(is_last);
+        exactly_once.handle_saved();
+        self.doubts.extend(exactly_once.take_doubts());
     }
 
     fn log(&mut self, topic: &str, partition: u32) -> &mut Log {
@@ -212,7 +216,8 @@ impl World {
     /// The events in a topic, partition after partition.
     fn events(&self, topic: &str) -> Vec<u128> {
         let logs = self.logs.iter().filter(|((name, _), _)| name == topic);
-        let stamps = logs.flat_map(|(_, log)| log.messages.values()).map(|it| Stamp::read(it));
+        let stamps =
+            logs.flat_map(|(_, log)| log.messages.values()).map(|it| MessageStamp::read(it));
         stamps.flatten().map(|stamp| stamp.position.0 >> 1).collect()
     }
 
@@ -241,7 +246,7 @@ fn a_replay_sends_only_what_is_missing_although_all_ids_are_equal() {
     world.send(&[1]);
     world.send(&[2, 3, 4]);
     world.assert_exact(&[1, 2, 3, 4]);
-    assert_eq!(world.once().take_skipped(), Some(1), "two were counted before the save");
+    assert_eq!(world.exactly_once().take_skipped(), Some(1), "two were counted before the save");
 }
 
 #[test]
@@ -252,7 +257,7 @@ fn nothing_is_sent_before_the_offsets_are_saved() {
         let reply = world.answer(next.request);
         world.producer.answer(world.now, next.token, reply, &mut rng);
     }
-    assert!(world.events("a").is_empty() && world.once().take_save_request());
+    assert!(world.events("a").is_empty() && world.exactly_once().take_save_request());
     world.run(1);
     world.assert_exact(&[1]);
 }
@@ -262,13 +267,13 @@ fn the_same_position_of_another_writer_or_of_an_earlier_epoch_does_not_match() {
     let mut world = World::new(1);
     world.send(&[1]);
     let mut foreign = Vec::new();
-    Stamp { tag: 9, position: Position::stable(2 << 1) }.write(&mut foreign, 0);
+    MessageStamp { tag: 9, position: MessagePosition::stable(2 << 1) }.write(&mut foreign, 0);
     world.append("a", 0, &foreign);
     world.restart();
     world.send(&[1, 2]);
     world.assert_exact(&[1, 2, 2]);
     world.restart();
-    world.once().renew(5, 0, false);
+    world.exactly_once().renew(5, 0, false);
     world.send(&[1]);
     world.assert_doubted(&[1, 2, 2, 1], "started over");
 }
@@ -325,7 +330,7 @@ fn a_rewind_reads_back_without_a_crash() {
     world.close(&[("a", 1), ("b", 2)]);
     world.run(5);
     world.producer.abandon(world.now, 0);
-    world.once().rewind();
+    world.exactly_once().rewind();
     world.refused = None;
     world.close(&[("a", 1), ("b", 2), ("a", 3)]);
     world.run(5);
@@ -417,10 +422,10 @@ fn retention_past_the_saved_offset_or_too_many_messages_repeat_all_in_order() {
     let mut world = World::new(1);
     world.send(&[1, 2, 3]);
     world.restart();
-    world.once().shared.room = 2;
+    world.exactly_once().shared.room = 2;
     world.send(&[1, 2, 3]);
     world.assert_doubted(&[1, 2, 3, 1, 2, 3], "more messages");
-    assert_eq!(world.once().shared.room, 2);
+    assert_eq!(world.exactly_once().shared.room, 2);
 }
 
 #[test]
@@ -435,11 +440,11 @@ fn snapshot_rows_and_messages_that_are_not_replayed_are_reported() {
     for acked in 1..=u64::from(QUIET_PERIODS) {
         world.now = world.now + IDLE;
         let now = world.now;
-        world.once().handle_timeout(now, acked, acked);
+        world.exactly_once().handle_timeout(now, acked, acked);
     }
     world.run(1);
     world.assert_doubted(&[1000, 1, 2, 1001], "not replayed");
-    assert_eq!(world.once().shared.room, MAX_FOUND);
+    assert_eq!(world.exactly_once().shared.room, MAX_FOUND);
 }
 
 #[test]
@@ -451,7 +456,7 @@ fn a_replay_that_differs_is_reported_although_no_traffic_follows() {
     for _ in 0..=QUIET_PERIODS {
         world.now = world.now + IDLE;
         let now = world.now;
-        world.once().handle_timeout(now, 1, 1);
+        world.exactly_once().handle_timeout(now, 1, 1);
     }
     world.send(&[2]);
     world.assert_doubted(&[1, 2, 3], "not replayed");
@@ -479,10 +484,10 @@ fn idle_partitions_and_an_orderly_stop_leave_nothing_to_read() {
     for _ in 0..2 {
         world.run(IDLE.as_secs());
         let now = world.now;
-        world.once().handle_timeout(now, 1, 1);
+        world.exactly_once().handle_timeout(now, 1, 1);
     }
     world.run(1);
-    assert_eq!(world.saved, Offsets::default());
+    assert_eq!(world.saved, ReadBackOffsets::default());
     world.send(&[2]);
     world.save(true);
     assert_eq!((world.saved.starts.len(), world.polls, world.events("a").len()), (0, 0, 2));

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::partition::{Partition, Purpose, Verdict};
+use super::partition::{ReadBackPartition, ReadBackPurpose, ReadBackVerdict};
 use crate::batch::TopicName;
 use crate::fanout::Failure;
 use crate::fanout::destinations::DestId;
 use crate::fanout::queues::{QueueId, Send};
-use crate::fanout::stamp::{Position, Stamp};
+use crate::fanout::stamp::{MessagePosition, MessageStamp};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError};
 use crate::time::Millis;
 
@@ -25,7 +25,7 @@ pub(super) const NOT_REPLAYED: &str = "the source has not replayed its messages 
 
 /// Whether the saved offsets allow a send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Save {
+pub(super) enum OffsetsSaveState {
     #[default]
     Done,
     Wanted,
@@ -34,7 +34,7 @@ pub(super) enum Save {
 
 /// What the topics of a feed share.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+pub(super) struct ReadBackShared {
     pub tag: u64,
     pub settle: Duration,
     /// How many more messages may be found.
@@ -47,13 +47,13 @@ pub(super) struct Shared {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Topic {
+pub(super) struct ReadBackTopic {
     /// Known from the first send on.
     pub dest: Option<(DestId, TopicName)>,
-    pub partitions: BTreeMap<u32, Partition>,
+    pub partitions: BTreeMap<u32, ReadBackPartition>,
     /// The partition and offset of each own message that was read back and not matched yet.
-    found: BTreeMap<Position, (u32, u64)>,
-    pub save: Save,
+    found: BTreeMap<MessagePosition, (u32, u64)>,
+    pub save: OffsetsSaveState,
     /// The partition and the queue of the send that was held last.
     pub wanted: Option<(u32, QueueId)>,
     /// When a request was lost that may still be appended.
@@ -64,7 +64,7 @@ pub(super) struct Topic {
     count: Option<u32>,
 }
 
-impl Topic {
+impl ReadBackTopic {
     /// The offset from which a replay must read each partition.
     pub fn starts(&self) -> BTreeMap<u32, Option<u64>> {
         let all = self.partitions.iter();
@@ -76,9 +76,9 @@ impl Topic {
     }
 
     pub fn is_ready(&self, partition: u32) -> bool {
-        self.save == Save::Done
+        self.save == OffsetsSaveState::Done
             && self.partitions.contains_key(&partition)
-            && !self.partitions.values().any(Partition::must_read)
+            && !self.partitions.values().any(ReadBackPartition::must_read)
     }
 
     pub fn has_found(&self) -> bool {
@@ -98,13 +98,13 @@ impl Topic {
     /// For each message of a send, whether the topic has it. Each found message matches once.
     pub fn take_found(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut ReadBackShared,
         send: &Send,
         parts: &[(u64, u32)],
     ) -> Vec<bool> {
         let batches = parts.iter().flat_map(|(batch, n)| std::iter::repeat_n(*batch, *n as usize));
         let is_found = |((_, headers), batch): ((u128, &[u8]), u64)| {
-            let stamp = Stamp::read(headers).filter(|stamp| stamp.tag == shared.tag);
+            let stamp = MessageStamp::read(headers).filter(|stamp| stamp.tag == shared.tag);
             let place = stamp.and_then(|stamp| self.found.remove(&stamp.position));
             let Some((id, offset)) = place else { return false };
             shared.room += 1;
@@ -115,7 +115,7 @@ impl Topic {
     }
 
     /// The source goes back to its checkpoint.
-    pub fn rewind(&mut self, shared: &mut Shared) {
+    pub fn rewind(&mut self, shared: &mut ReadBackShared) {
         for (start, partition) in self.starts().into_values().zip(self.partitions.values_mut()) {
             shared.counted += partition.uncovered();
             partition.rewind(start);
@@ -124,14 +124,14 @@ impl Topic {
     }
 
     /// Checks the partitions that `is_due` selects before the next send.
-    pub fn verify(&mut self, is_due: impl Fn(&Partition) -> bool) {
+    pub fn verify(&mut self, is_due: impl Fn(&ReadBackPartition) -> bool) {
         self.behind_since = None;
         let due = self.partitions.values_mut().filter(|it| is_due(it));
-        due.for_each(|partition| partition.read_again(Purpose::Verify));
+        due.for_each(|partition| partition.read_again(ReadBackPurpose::Verify));
     }
 
     /// Gives up a partition, so that its messages are all sent again, and in order.
-    pub fn doubt(&mut self, shared: &mut Shared, (id, batches): (u32, u64), why: &str) {
+    pub fn doubt(&mut self, shared: &mut ReadBackShared, (id, batches): (u32, u64), why: &str) {
         let before = self.found.len();
         self.found.retain(|_, (partition, _)| *partition != id);
         shared.room += before - self.found.len();
@@ -141,14 +141,14 @@ impl Topic {
     }
 
     /// Gives up the partitions with found messages, which the source has not read again.
-    pub fn expire(&mut self, shared: &mut Shared, batches: u64) {
+    pub fn expire(&mut self, shared: &mut ReadBackShared, batches: u64) {
         while let Some(&(id, _)) = self.found.values().next() {
             self.doubt(shared, (id, batches), NOT_REPLAYED);
         }
     }
 
-    pub fn request_save(&mut self, shared: &mut Shared) {
-        (self.save, shared.wants_save) = (Save::Wanted, true);
+    pub fn request_save(&mut self, shared: &mut ReadBackShared) {
+        (self.save, shared.wants_save) = (OffsetsSaveState::Wanted, true);
     }
 
     /// When the next request may be made.
@@ -164,7 +164,7 @@ impl Topic {
     /// The next request, with its partition if it is a poll.
     pub fn poll_request(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut ReadBackShared,
         batches: u64,
     ) -> Option<(Request, Option<u32>)> {
         let TopicName { stream, topic } = self.dest.as_ref()?.1.clone();
@@ -184,12 +184,12 @@ impl Topic {
     /// Takes the reply to a poll of partition `id`.
     pub fn handle_poll(
         &mut self,
-        shared: &mut Shared,
+        shared: &mut ReadBackShared,
         (now, batches): (Millis, u64),
         id: u32,
         reply: &Result<Reply, Failure>,
     ) {
-        if !self.partitions.get_mut(&id).is_some_and(Partition::end_poll) {
+        if !self.partitions.get_mut(&id).is_some_and(ReadBackPartition::end_poll) {
             return;
         }
         let error = |code: &u32| ServerError { code: *code };
@@ -198,14 +198,14 @@ impl Topic {
         let verdict = match reply {
             Ok(Reply::Polled(polled)) => self.handle_polled(shared, id, polled),
             _ if is_too_large && self.count.replace(1) != Some(1) => return,
-            _ if is_too_large => Verdict::Behind,
-            Err(Failure::Refused(code)) if error(code).needs_lookup() => Verdict::Behind,
+            _ if is_too_large => ReadBackVerdict::Behind,
+            Err(Failure::Refused(code)) if error(code).needs_lookup() => ReadBackVerdict::Behind,
             _ => return self.pause(now),
         };
         match verdict {
-            Verdict::Next => {}
-            Verdict::Doubt(why) => self.doubt(shared, (id, batches), why),
-            Verdict::Behind => {
+            ReadBackVerdict::Next => {}
+            ReadBackVerdict::Doubt(why) => self.doubt(shared, (id, batches), why),
+            ReadBackVerdict::Behind => {
                 let waited = now.since(*self.behind_since.get_or_insert(now));
                 if waited < shared.settle * SETTLES_OF_GRACE {
                     return self.pause(now);
@@ -224,14 +224,21 @@ impl Topic {
         self.not_before = now + PAUSE;
     }
 
-    fn handle_polled(&mut self, shared: &mut Shared, id: u32, polled: &Polled) -> Verdict {
-        let Some(partition) = self.partitions.get_mut(&id) else { return Verdict::Next };
+    fn handle_polled(
+        &mut self,
+        shared: &mut ReadBackShared,
+        id: u32,
+        polled: &Polled,
+    ) -> ReadBackVerdict {
+        let Some(partition) = self.partitions.get_mut(&id) else { return ReadBackVerdict::Next };
         let (found, mut has_unstable) = (&mut self.found, false);
         let verdict = partition.handle_polled(polled, |purpose, stamp, offset| {
             match purpose {
                 _ if stamp.tag != shared.tag => {}
-                Purpose::Audit(_) => return Err("messages have appeared after the read-back"),
-                Purpose::Replay if !stamp.position.is_stable() => has_unstable = true,
+                ReadBackPurpose::Audit(_) => {
+                    return Err("messages have appeared after the read-back");
+                }
+                ReadBackPurpose::Replay if !stamp.position.is_stable() => has_unstable = true,
                 _ if shared.room == 0 => return Err("more messages were sent than are matched"),
                 _ if found.contains_key(&stamp.position) => return Err("a message is there twice"),
                 _ => {
@@ -251,7 +258,7 @@ impl Topic {
         verdict
     }
 
-    fn report(&self, shared: &mut Shared, id: u32, why: &str) {
+    fn report(&self, shared: &mut ReadBackShared, id: u32, why: &str) {
         let place = |(_, name): &(DestId, TopicName)| format!("partition {id} of {name}: {why}");
         shared.counted = 0;
         shared.doubts.push(self.dest.as_ref().map_or_else(|| why.to_owned(), place));

@@ -86,7 +86,7 @@ fn submit(world: &mut World, model: &mut Model, groups: &[(u8, u8, u8)]) {
         made.push(batch_group(dest, target, &ids));
     }
     model.batches.push(rows);
-    world.queues.submit(world.now, &world.table, made);
+    world.queues.submit(world.now, &world.destinations, made);
 }
 
 fn send(world: &mut World, model: &mut Model) -> bool {
@@ -125,7 +125,7 @@ fn answer(world: &mut World, model: &mut Model, which: u8, how: u8, appended: bo
         model.append(&send);
     }
     if how == 7 {
-        world.table.at_mut(send.dest).facts = None;
+        world.destinations.at_mut(send.dest).facts = None;
     }
     world.fail(send.lane, failure);
 }
@@ -180,6 +180,6 @@ proptest! {
 }
 
 fn resolve(world: &mut World, dest: DestId) {
-    world.table.at_mut(dest).facts = facts(4);
-    world.queues.resolved(world.now, &world.table, dest);
+    world.destinations.at_mut(dest).facts = facts(4);
+    world.queues.resolved(world.now, &world.destinations, dest);
 }

@@ -8,9 +8,10 @@ const DELETE: &str = "delete_fields.paths = [\"c.email\", [\"a.b\", \"x\"]]";
 /// Why the transforms refuse a payload, if they do.
 fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
     let message = Bytes(2, payload);
-    let Ok(mut it) = Prepared::new(&rig.route, message, &mut Scratch::default(), |_, _| {});
+    let Ok(mut it) =
+        TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), |_, _| {});
     let cause = it.decisions.refused?.cause;
-    assert_eq!(Message::payload(&&mut it), Some(&b"null"[..]));
+    assert_eq!(SourceMessage::payload(&&mut it), Some(&b"null"[..]));
     Some(cause)
 }
 
@@ -118,7 +119,7 @@ impl Columns for Row {
     }
 }
 
-impl Message for Row {
+impl SourceMessage for Row {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -155,15 +156,19 @@ fn what_names_a_row_lacks_the_columns_that_are_removed() {
         let mut config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
         let mut producer = Producer::with_plan(config.routed.remove(0).delivery);
         let route = producer.bind("public", "t", &[("email", true)]).unwrap();
-        let Ok(mut prepared) =
-            Prepared::new(&route, Row("row 1"), &mut Scratch::default(), |_, _| {});
+        let Ok(mut prepared) = TransformedMessage::new(
+            &route,
+            Row("row 1"),
+            &mut TransformBuffers::default(),
+            |_, _| {},
+        );
         let message = &mut prepared;
-        assert_eq!(Message::key(&message), br#"{"id":1}"#);
-        assert_eq!(Message::describe(&message), r#"row 1, key {"id":1}"#);
-        assert!(Message::routed_field(&message).is_some_and(|field| !field.contains("hush")));
+        assert_eq!(SourceMessage::key(&message), br#"{"id":1}"#);
+        assert_eq!(SourceMessage::describe(&message), r#"row 1, key {"id":1}"#);
+        assert!(SourceMessage::routed_field(&message).is_some_and(|field| !field.contains("hush")));
     }
     // A poller's own description shows its whole key, so the default must not include it.
-    assert_eq!(Message::describe_with_key(&Bytes(2, b"[]"), "k"), "a row, key k");
+    assert_eq!(SourceMessage::describe_with_key(&Bytes(2, b"[]"), "k"), "a row, key k");
 }
 
 #[test]

@@ -9,12 +9,12 @@ use crate::iggy_wire::build::{encode_header, encode_typed};
 /// The id, the topic, the payload and the partition request of each message that one becomes.
 fn messages(rig: &mut Rig, message: Bytes<'_>) -> Vec<(u128, String, String, PartitionRequest)> {
     let Rig { producer, route } = rig;
-    let Ok(mut it) = Prepared::new(route, message, &mut producer.scratch, |_, _| {});
-    let (mut all, mut has_message) = (Vec::new(), !it.is_nothing());
+    let Ok(mut it) = TransformedMessage::new(route, message, &mut producer.scratch, |_, _| {});
+    let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
     while has_message {
         let (route, mut message) = (it.route, &mut it);
         let topic = match producer.route(route, &message) {
-            Routed::Destination(dest, _) => producer.table.at(dest).topic.topic.to_string(),
+            Routed::Destination(dest, _) => producer.destinations.at(dest).topic.topic.to_string(),
             _ => "held".to_owned(),
         };
         let payload = String::from_utf8_lossy(message.payload().unwrap()).into_owned();
@@ -61,7 +61,8 @@ fn equal_elements_have_distinct_ids_that_repeat_with_their_message() {
 fn an_array_with_too_many_elements_is_refused_whole() {
     let max = max_messages(0);
     let array = |count: usize| format!("[{}0]", "0,".repeat(count - 1));
-    let find = |count| split::elements(array(count).as_bytes(), &[], max, &mut Scanner::default());
+    let find =
+        |count| split::elements(array(count).as_bytes(), &[], max, &mut JsonScanner::default());
     assert_eq!(find(max).unwrap().unwrap().len(), max);
     let mut rig = Rig::new("split = {}");
     let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
@@ -85,8 +86,8 @@ fn a_field_is_the_partition_key_with_or_without_a_mapping() {
 }
 
 fn selected(selector: &Selector, payload: &[u8], headers: &[u8]) -> Option<String> {
-    let parts = Parts { payload, headers, has_forms: false };
-    parts.select(selector, &mut Scanner::default()).ok()?.map(|value| value.to_string())
+    let parts = MessageParts { payload, headers, has_forms: false };
+    parts.select(selector, &mut JsonScanner::default()).ok()?.map(|value| value.to_string())
 }
 
 #[test]

@@ -14,8 +14,8 @@ use twox_hash::XxHash3_128;
 
 use crate::config::ColumnRules;
 use crate::fanout::route::Columns;
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::Message;
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::postgres::relation::Relation;
@@ -23,40 +23,45 @@ use crate::ingest::postgres::row::{Op, Row};
 use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 
-/// Kinds of header values.
+/// Iggy's codes for the types of header values.
 const KIND_RAW: u8 = 1;
 const KIND_STRING: u8 = 2;
 
 /// The header and id columns of one relation.
 #[derive(Default)]
-pub(crate) struct Labels {
-    headers: Vec<Header>,
-    /// The position and type of `id_column`.
+pub(crate) struct ColumnLabels {
+    headers: Vec<HeaderColumn>,
+    /// The index and the type OID of `id_column`.
     id: Option<(usize, u32)>,
     has_seen_null_id: Cell<bool>,
     warnings: RefCell<Vec<String>>,
 }
 
-struct Header {
+struct HeaderColumn {
     index: usize,
     key: String,
-    /// The key of the header that says why a value is missing.
+    /// The name of the header that is sent instead if the value cannot be, and that says why.
     omitted_key: String,
     has_seen_long: Cell<bool>,
 }
 
-impl Labels {
-    pub fn new(rules: &ColumnRules, relation: &Relation) -> Labels {
-        let find = |name: &String| relation.columns.iter().position(|it| it.name == *name);
+impl ColumnLabels {
+    pub fn new(rules: &ColumnRules, relation: &Relation) -> ColumnLabels {
+        let find = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let header = |name: &String| {
             let (key, omitted_key) = (name.clone(), format!("tidegate_omitted_{name}"));
-            Some(Header { index: find(name)?, key, omitted_key, has_seen_long: Cell::new(false) })
+            Some(HeaderColumn {
+                index: find(name)?,
+                key,
+                omitted_key,
+                has_seen_long: Cell::new(false),
+            })
         };
         let id = rules.id.as_ref().and_then(find);
-        Labels {
+        ColumnLabels {
             headers: rules.headers.iter().filter_map(header).collect(),
             id: id.map(|index| (index, relation.columns[index].base_oid)),
-            ..Labels::default()
+            ..ColumnLabels::default()
         }
     }
 
@@ -64,18 +69,19 @@ impl Labels {
         self.headers.is_empty() && self.id.is_none()
     }
 
-    /// The `message` of `row` with its headers and id.
+    /// Wraps the `message` of `row`, so that it gets the headers and the id from the row's columns.
     pub fn attach<'r, M>(&'r self, row: &'r Row<'r, 'r>, message: M) -> Labelled<'r, M> {
         Labelled { labels: self, row, message }
     }
 
-    /// The warnings since the last call. Each is given once.
+    /// Takes the warnings since the last call. Each kind of warning is produced only once.
     pub fn take_warnings(&self) -> Vec<String> {
         self.warnings.take()
     }
 
-    /// Only a new row takes the id of its column. Its later changes would count as repeats,
-    /// including an UPDATE of the key that is sent as an INSERT.
+    /// The message id from `id_column`, for an INSERT only. If later changes of the row had the
+    /// same id, consumers would drop them as duplicates. That includes an UPDATE of the key that is
+    /// sent as an INSERT.
     pub(crate) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
         let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert && row.old.is_none())?;
         if let Column::Text(text) = row.column(index)? {
@@ -109,7 +115,7 @@ impl Labels {
         }
     }
 
-    fn warn_of_long(&self, header: &Header, row: &Row<'_, '_>) {
+    fn warn_of_long(&self, header: &HeaderColumn, row: &Row<'_, '_>) {
         if !header.has_seen_long.replace(true) {
             self.warnings.borrow_mut().push(format!(
                 "header_columns: {:?} of a row of {} exceeds the 255 bytes of a header; such rows \
@@ -120,12 +126,14 @@ impl Labels {
     }
 }
 
-/// The id for the server's text of a value. Never 0.
+/// Derives a message id from the text of a column value, as the module's header describes. The
+/// result is never 0.
 pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
     let number = match type_oid {
-        oid::INT2 | oid::INT4 | oid::INT8 => {
-            str::from_utf8(text).ok().and_then(|it| it.parse().ok()).map(i128::cast_unsigned)
-        }
+        oid::INT2 | oid::INT4 | oid::INT8 => str::from_utf8(text)
+            .ok()
+            .and_then(|digits| digits.parse().ok())
+            .map(i128::cast_unsigned),
         oid::UUID => text.iter().filter(|byte| **byte != b'-').try_fold(0, |id: u128, byte| {
             Some(id << 4 | u128::from(char::from(*byte).to_digit(16)?))
         }),
@@ -136,12 +144,12 @@ pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
 
 /// A row's message with the headers and the id of its columns.
 pub(crate) struct Labelled<'r, M> {
-    labels: &'r Labels,
+    labels: &'r ColumnLabels,
     row: &'r Row<'r, 'r>,
     message: M,
 }
 
-impl<M: Message> Message for Labelled<'_, M> {
+impl<M: SourceMessage> SourceMessage for Labelled<'_, M> {
     type Error = M::Error;
 
     fn identity(&mut self) -> (u128, u64) {
@@ -149,7 +157,7 @@ impl<M: Message> Message for Labelled<'_, M> {
         (self.labels.id(self.row).unwrap_or(id), origin_us)
     }
 
-    fn position(&mut self) -> Position {
+    fn position(&mut self) -> MessagePosition {
         self.message.position()
     }
 
@@ -183,7 +191,7 @@ impl<M: Message> Message for Labelled<'_, M> {
     }
 }
 
-impl<M: Message> Columns for Labelled<'_, M> {
+impl<M: SourceMessage> Columns for Labelled<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.message.text(index)
     }

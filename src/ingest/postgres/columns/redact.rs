@@ -1,4 +1,4 @@
-//! Removes the texts that may quote a row from the errors of a source with excluded columns.
+//! Removes text that may quote a row from the errors of a source that excludes columns.
 
 use crate::config::ColumnRules;
 use crate::ingest::pg_io::PgEvent;
@@ -9,14 +9,16 @@ use crate::pg_wire::ServerError;
 
 const WITHHELD: &str = "the text is withheld because it may quote an excluded column";
 
-/// The classes of SQLSTATE that describe the session, the statement or the server. The others
-/// describe data, as a violated constraint does.
+/// The SQLSTATE classes whose messages describe the session, the statement or the server, and are
+/// safe to show. Other classes, such as constraint violations, may quote data.
 const WITHOUT_VALUES: &[&str] =
     &["08", "0A", "25", "28", "3D", "3F", "40", "42", "53", "54", "55", "57", "58", "XX"];
-/// The server function behind RAISE, with which a trigger chooses both SQLSTATE and text.
+/// The server routine that executes RAISE. A trigger chooses both the SQLSTATE and the text of such
+/// an error, so it may quote data in any class.
 const RAISE: &str = "exec_stmt_raise";
 
-/// An event of a session, without the server's text about data.
+/// Removes any text that may quote a row from the error in a session's event, if columns are
+/// excluded.
 pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
     let is_of_stream = matches!(event, PgEvent::CopyEnded(_));
     if let PgEvent::Answer(Err(error)) | PgEvent::CopyEnded(Some(error)) = &mut event
@@ -27,7 +29,8 @@ pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
     event
 }
 
-/// An error that `is_of_stream` keeps the position of its change.
+/// Replaces the text of an error that may quote a row. If the error ended the stream, the LSN of
+/// its change is kept, because the advice for skipping the change needs it.
 fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
     let is_raised = error.routine.as_deref() == Some(RAISE);
     if !is_raised && WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
@@ -38,10 +41,12 @@ fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
         false => format!("{WITHHELD}; see the server's log"),
     };
     let change = error.where_.as_deref().and_then(change_lsn).map(|lsn| format!("LSN {lsn}"));
-    (error.detail, error.hint, error.where_) = (None, None, change.filter(|_| is_of_stream));
+    error.detail = None;
+    error.hint = None;
+    error.where_ = change.filter(|_| is_of_stream);
 }
 
-/// An error of the stream, without the part of a line that it quotes.
+/// Removes the quoted part of a test_decoding line from a stream error.
 pub(crate) fn stream_error(mut error: StreamError) -> StreamError {
     if let StreamError::Line { error, .. } = &mut error {
         WITHHELD.clone_into(&mut error.seen);

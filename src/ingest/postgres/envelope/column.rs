@@ -1,4 +1,5 @@
-//! `payload_column`: one column is the payload, the rest of the row serves routing.
+//! Implements `payload_column`, which sends one column's value as the payload. The other columns
+//! serve only for routing.
 
 use serde::de::IgnoredAny;
 
@@ -10,25 +11,28 @@ use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 use crate::pg_wire::value::json_least;
 
-/// What a column holds for the JSON formats.
+/// How a column's value is treated when `payload_format` is a JSON format.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
-    /// The text of a JSON document.
+enum ColumnContent {
+    /// The value is the text of a JSON document, and is sent as it is.
     Document,
-    /// A value that is written as in an envelope.
+    /// The value is converted to JSON, as it would be inside an envelope.
     Value,
-    /// Either, because the type is not builtin: it may be `citext` as well as an enum.
+    /// The type is not built in, so the value decides. For example, `citext` may hold a document,
+    /// and an enum does not.
     Unknown,
 }
 
-impl Content {
-    fn of(column: &RelationColumn) -> Content {
+impl ColumnContent {
+    fn of(column: &RelationColumn) -> ColumnContent {
         match column.base_oid {
-            oid::TEXT | oid::VARCHAR | oid::BPCHAR | oid::NAME | oid::BYTEA => Content::Document,
-            _ if !column.form.is_opaque() => Content::Value,
-            oid::JSON | oid::JSONB => Content::Document,
-            base if oid::of_oid(base).is_none() => Content::Unknown,
-            _ => Content::Value,
+            oid::TEXT | oid::VARCHAR | oid::BPCHAR | oid::NAME | oid::BYTEA => {
+                ColumnContent::Document
+            }
+            _ if !column.form.is_opaque() => ColumnContent::Value,
+            oid::JSON | oid::JSONB => ColumnContent::Document,
+            base if oid::of_oid(base).is_none() => ColumnContent::Unknown,
+            _ => ColumnContent::Value,
         }
     }
 }
@@ -42,7 +46,7 @@ impl Envelope {
         format: PayloadFormat,
     ) -> Result<Rendered, EnvelopeError> {
         let columns = &row.relation.columns;
-        let Some((index, place)) =
+        let Some((index, definition)) =
             columns.iter().enumerate().find(|(_, column)| column.name == name)
         else {
             return Err(EnvelopeError::NoColumn {
@@ -60,14 +64,18 @@ impl Envelope {
         };
         let before = out.len();
         let mut odd_values = 0;
-        let written = match json.then(|| Content::of(place)) {
-            None => verbatim(out, place.type_oid, value, format),
-            Some(Content::Document) if value != Column::Null => {
-                document(out, place.base_oid, value)
+        let written = match json.then(|| ColumnContent::of(definition)) {
+            None => verbatim(out, definition.type_oid, value, format),
+            Some(ColumnContent::Document) if value != Column::Null => {
+                document(out, definition.base_oid, value)
             }
-            Some(Content::Unknown) if put_object_or_array(out, place.base_oid, value) => Ok(()),
+            Some(ColumnContent::Unknown)
+                if put_object_or_array(out, definition.base_oid, value) =>
+            {
+                Ok(())
+            }
             _ => {
-                odd_values = self.value(out, place, value);
+                odd_values = self.write_value(out, definition, value);
                 Ok(())
             }
         };
@@ -92,20 +100,27 @@ impl Envelope {
     }
 }
 
-/// A lower bound on the payload's size.
-pub(super) fn column_least(row: &Row<'_, '_>, name: &str, format: PayloadFormat) -> usize {
+/// A lower bound on the size of the payload that the column `name` yields.
+pub(super) fn min_column_payload_len(
+    row: &Row<'_, '_>,
+    name: &str,
+    format: PayloadFormat,
+) -> usize {
     let columns = &row.relation.columns;
     let found = columns.iter().enumerate().find(|(_, column)| column.name == name);
-    let Some((value, place)) = found.and_then(|(index, at)| Some((row.column(index)?, at))) else {
+    let Some((value, definition)) = found.and_then(|(index, at)| Some((row.column(index)?, at)))
+    else {
         return 0;
     };
     match value {
-        _ if is_json(format) && Content::of(place) == Content::Value => {
-            json_least(place.form, value)
+        _ if is_json(format) && ColumnContent::of(definition) == ColumnContent::Value => {
+            json_least(definition.form, value)
         }
         Column::Text(text) if is_json(format) && text.starts_with(b"\\x") => text.len() / 2 - 1,
-        // Two digits a byte.
-        Column::Text(text) if place.type_oid == oid::BYTEA && format != PayloadFormat::Text => {
+        // The text of a bytea has `\x` and two hexadecimal digits for each byte.
+        Column::Text(text)
+            if definition.type_oid == oid::BYTEA && format != PayloadFormat::Text =>
+        {
             text.len().saturating_sub(2) / 2
         }
         Column::Text(bytes) | Column::Binary(bytes) => bytes.len(),
@@ -122,7 +137,8 @@ fn document(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> Result<(), &
     const EXPECTED: &str = "a JSON document";
     let start = out.len();
     match value {
-        // No JSON begins like this, and the type of a domain over bytea may be unknown.
+        // Decode the value as bytea. No JSON begins with `\x`, and a domain over bytea may have an
+        // unknown type.
         Column::Text(text) if !is_text(type_oid) && text.starts_with(b"\\x") => {
             put_bytea(out, text).map_err(|_| EXPECTED)?;
         }
@@ -132,7 +148,8 @@ fn document(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> Result<(), &
     std::str::from_utf8(&out[start..]).is_ok_and(is_json).then_some(()).ok_or(EXPECTED)
 }
 
-/// Appends the value if it is a JSON object or array. An enum's label `1` or `true` is no document.
+/// Appends the value and returns true if it is a JSON object or array. Scalars do not count,
+/// because an enum's label such as `1` or `true` is not meant as JSON.
 fn put_object_or_array(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> bool {
     let start = out.len();
     let is_put = document(out, type_oid, value).is_ok()
@@ -143,7 +160,7 @@ fn put_object_or_array(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> b
     is_put
 }
 
-/// Appends a value as bytes or as text.
+/// Appends a value without converting it to JSON. A bytea is decoded if the format asks for bytes.
 fn verbatim(
     out: &mut Vec<u8>,
     type_oid: u32,
@@ -160,7 +177,7 @@ fn verbatim(
             out.extend_from_slice(text);
             Ok(())
         }
-        // The binary form of these is their bytes or their text.
+        // For bytea and the text types, the binary format is the content itself.
         (Column::Binary(raw), _) if bytes || is_text(type_oid) => {
             out.extend_from_slice(raw);
             Ok(())
@@ -173,7 +190,7 @@ fn is_text(type_oid: u32) -> bool {
     matches!(type_oid, oid::TEXT | oid::VARCHAR | oid::BPCHAR | oid::NAME | oid::JSON | oid::XML)
 }
 
-/// Bytes of the text form `\x00ff`.
+/// Decodes a bytea from its text format, such as `\x00ff`, and appends the bytes.
 pub(crate) fn put_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), &'static str> {
     const EXPECTED: &str = "bytea in hexadecimal: \\x and two digits a byte";
     let digits = text.strip_prefix(b"\\x").ok_or(EXPECTED)?;

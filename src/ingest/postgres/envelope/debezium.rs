@@ -11,8 +11,8 @@ mod value;
 
 use std::io::Write;
 
-use self::value::Types;
-use super::open;
+use self::value::DebeziumTypes;
+use super::open_bracket;
 use crate::config::CapturePlan;
 use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::pg_wire::Lsn;
@@ -20,23 +20,23 @@ use crate::pg_wire::pgoutput::{self, Column, Message, Tuple};
 use crate::pg_wire::replication::{self, Replication};
 use crate::pg_wire::value::json_string;
 
-/// Writes change events.
+/// Writes rows and logical messages as Debezium change events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Debezium {
     name: String,
     database: String,
-    types: Types,
+    types: DebeziumTypes,
     /// The WAL position of the change that is being read.
     change: Lsn,
 }
 
-/// The members of `source` that differ between events.
-struct Origin<'a> {
+/// The fields of an event's `source` object that differ between events.
+struct EventSource<'a> {
     schema: &'a str,
     table: &'a str,
     time_us: i64,
     tx: Option<TxHead>,
-    /// `None` for a row of a snapshot.
+    /// The WAL position of the change, or `None` for a row of a snapshot.
     lsn: Option<Lsn>,
 }
 
@@ -45,17 +45,19 @@ impl Debezium {
         Debezium {
             name: plan.key.to_string(),
             database: plan.postgres.database.clone(),
-            types: Types::new(plan.numeric_as_string),
+            types: DebeziumTypes::new(plan.numeric_as_string),
             change: Lsn::INVALID,
         }
     }
 
-    /// Records the name of a type, by which those of extensions are recognized.
+    /// Records the name of a type. Types from extensions have no fixed OID, so they are recognized
+    /// by name.
     pub fn learn_type(&mut self, oid: u32, name: &str) {
         self.types.learn(oid, name);
     }
 
-    /// Takes the body of each CopyData message before the stream does.
+    /// Notes the WAL position of a CopyData message, and any type that it announces. Call it before
+    /// the stream decodes the message.
     pub fn observe(&mut self, body: &[u8]) {
         let Ok(Replication::Data { start, data, .. }) = replication::parse(body) else { return };
         self.change = start;
@@ -66,8 +68,9 @@ impl Debezium {
         }
     }
 
-    /// Whether an UPDATE changes the primary key, and so becomes a delete and a create. An index
-    /// as replica identity, or all columns, need not be that key.
+    /// Whether an UPDATE changes the primary key, and so becomes a delete event and a create event.
+    /// It is false if the replica identity is an index, or all columns, because those need not be
+    /// the primary key.
     pub fn changes_key(update: &Row<'_, '_>) -> bool {
         let columns = &update.relation.columns;
         let is_primary = match update.relation.identity {
@@ -78,7 +81,8 @@ impl Debezium {
         is_primary && (0..columns.len()).any(|at| columns[at].key && differs(at))
     }
 
-    /// Appends the event of a row without the columns in `strip`, and returns its odd values.
+    /// Appends the event for a row, without the columns in `strip`. Returns the number of values
+    /// that did not match their type's format.
     #[inline(never)]
     pub(super) fn row(
         &self,
@@ -87,18 +91,21 @@ impl Debezium {
         strip: &[usize],
         is_snapshot: bool,
     ) -> u32 {
-        // The destination's name has only the new value of a stripped column.
-        let is_same = |at| row.old_value(at).is_none_or(|it| row.column(at) == Some(it));
-        // The create of a changed key has an old row only for its unchanged values.
+        // Keep a stripped column in `before` if it has changed, because the destination's name
+        // carries only the new value.
+        let is_same = |at| row.old_value(at).is_none_or(|old| row.column(at) == Some(old));
+        // The create event for a changed key has no `before`. Its old row only supplies unchanged
+        // TOAST values.
         let old = row.old.map(|(_, old)| old).filter(|_| row.op != Op::Insert);
         out.extend_from_slice(b"{\"before\":");
-        let mut odd = self.object(out, row, old, |at| strip.contains(&at) && is_same(at));
+        let mut malformed_values =
+            self.object(out, row, old, |at| strip.contains(&at) && is_same(at));
         out.extend_from_slice(b",\"after\":");
-        odd += self.object(out, row, row.new, |at| strip.contains(&at));
+        malformed_values += self.object(out, row, row.new, |at| strip.contains(&at));
         let (schema, table) = (row.relation.schema.as_str(), row.relation.name.as_str());
         let time_us = row.tx.commit_time_us;
         let (tx, lsn) = (!is_snapshot).then_some((row.tx, self.change)).unzip();
-        self.source(out, &Origin { schema, table, time_us, tx, lsn });
+        self.source(out, &EventSource { schema, table, time_us, tx, lsn });
         let op = match row.op {
             _ if is_snapshot => 'r',
             Op::Insert => 'c',
@@ -110,20 +117,21 @@ impl Debezium {
         let _ = write!(out, ",\"transaction\":null,\"op\":\"{op}\",\"ts_ms\":{}", time_us / 1000);
         put_finer_times(out, time_us);
         out.push(b'}');
-        odd
+        malformed_values
     }
 
-    /// The event of a logical message.
+    /// Returns the event for a logical message.
     pub fn message(
         &self,
-        (prefix, content): (&str, &[u8]),
+        prefix: &str,
+        content: &[u8],
         lsn: Lsn,
         tx: Option<TxHead>,
         time_us: i64,
     ) -> Vec<u8> {
         let mut out = Vec::with_capacity(content.len() / 3 * 4 + 1024);
         let _ = write!(out, "{{\"op\":\"m\",\"ts_ms\":{}", time_us / 1000);
-        self.source(&mut out, &Origin { schema: "", table: "", time_us, tx, lsn: Some(lsn) });
+        self.source(&mut out, &EventSource { schema: "", table: "", time_us, tx, lsn: Some(lsn) });
         out.extend_from_slice(b",\"message\":{\"prefix\":");
         json_string(&mut out, prefix.as_bytes());
         out.extend_from_slice(b",\"content\":");
@@ -132,7 +140,8 @@ impl Debezium {
         out
     }
 
-    /// A key-only old row has its other columns as null, as the server sends them.
+    /// Appends a row as a JSON object, or `null`. If only the key of an old row was sent, its other
+    /// columns are null.
     fn object<'a>(
         &self,
         out: &mut Vec<u8>,
@@ -144,7 +153,7 @@ impl Debezium {
             out.extend_from_slice(b"null");
             return 0;
         };
-        let (start, mut odd) = (out.len(), 0);
+        let (start, mut malformed_values) = (out.len(), 0);
         for (at, (value, column)) in tuple.iter().zip(&row.relation.columns).enumerate() {
             if is_omitted(at) {
                 continue;
@@ -154,15 +163,15 @@ impl Debezium {
                 Column::Unchanged => row.unchanged_value(at).unwrap_or(value),
                 known => known,
             };
-            odd += u32::from(!self.types.put(out, column, value));
+            malformed_values += u32::from(!self.types.put(out, column, value));
         }
-        open(out, start, b'{');
+        open_bracket(out, start, b'{');
         out.push(b'}');
-        odd
+        malformed_values
     }
 
-    fn source(&self, out: &mut Vec<u8>, origin: &Origin<'_>) {
-        let Origin { schema, table, time_us, tx, lsn } = *origin;
+    fn source(&self, out: &mut Vec<u8>, origin: &EventSource<'_>) {
+        let EventSource { schema, table, time_us, tx, lsn } = *origin;
         let version = env!("CARGO_PKG_VERSION");
         let _ = write!(out, r#","source":{{"version":"{version}","connector":"postgresql""#);
         put_text(out, "name", &self.name);

@@ -1,11 +1,13 @@
-//! `envelope = "iggy"`: the payload of the Postgres source of Iggy's connectors runtime.
+//! Implements `envelope = "iggy"`, the payload format of the Postgres source in Iggy's connectors
+//! runtime.
 //!
-//! That source has two ways to write values. A change has what the text of `test_decoding` gives
-//! without knowing types: numbers, booleans, and strings. A polled row is typed.
+//! That source writes values in two ways. For a captured change it parses the text of
+//! `test_decoding` without knowing the types, which gives numbers, booleans and strings. For a
+//! polled row it converts each value by its type.
 
 use serde_json::Value;
 
-use super::{Envelope, open};
+use super::{Envelope, open_bracket};
 use crate::ingest::postgres::relation::RelationColumn;
 use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
@@ -15,11 +17,11 @@ use crate::pg_wire::value::{json_from_text, json_string};
 /// The OID of `text[]`.
 const TEXT_ARRAY: u32 = 1009;
 
-/// Where the rows come from.
+/// Whether the rows are captured or polled, which Iggy's source formats differently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum IggyRows {
     Captured,
-    /// From a table with this spelling in the configuration.
+    /// The rows are polled from a table, whose name is given as the configuration spells it.
     Polled(String),
 }
 
@@ -34,7 +36,7 @@ impl IggyRows {
 
 impl Envelope {
     pub(super) fn iggy_record(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
-        out.extend_from_slice(&self.common.head);
+        out.extend_from_slice(&self.shared.head);
         let is_nested = !self.options.include_metadata;
         let (before, after) = if is_nested { (r#"{"data":"#, "}") } else { ("", "") };
         out.extend_from_slice(before.as_bytes());
@@ -49,7 +51,8 @@ impl Envelope {
         out.push(b'}');
     }
 
-    /// An old row has no member for NULL, which is also every column outside its key.
+    /// Appends a row as a JSON object. NULLs are left out of an old row, which also omits the
+    /// columns outside its key.
     fn iggy_object(
         &self,
         out: &mut Vec<u8>,
@@ -74,10 +77,10 @@ impl Envelope {
                 _ => false,
             };
             if !is_put {
-                self.value(out, column, value);
+                self.write_value(out, column, value);
             }
         }
-        open(out, start, b'{');
+        open_bracket(out, start, b'{');
         out.push(b'}');
     }
 
@@ -85,7 +88,8 @@ impl Envelope {
         self.values.numeric_as_string && column.base_oid == oid::NUMERIC
     }
 
-    /// Returns false for a type that is written as in the other envelopes.
+    /// Appends a value of a polled row. Returns false if the caller must write it as in the other
+    /// envelopes.
     fn put_polled(&self, out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
         let element = oid::element_of(type_oid);
         let Some(convert) = conversion(element.unwrap_or(type_oid)) else {
@@ -94,7 +98,9 @@ impl Envelope {
         let value = if element.is_some() {
             let mut strings = Vec::new();
             let parsed = json_from_text(&mut strings, TEXT_ARRAY, text, self.values).ok();
-            parsed.and_then(|()| serde_json::from_slice(&strings).ok()).map(|it| each(it, convert))
+            parsed
+                .and_then(|()| serde_json::from_slice(&strings).ok())
+                .map(|array| convert_elements(array, convert))
         } else {
             str::from_utf8(text).ok().map(convert)
         };
@@ -107,7 +113,8 @@ fn put_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
     true
 }
 
-/// A domain counts as its own type, and so is a string.
+/// Appends a value of a captured row, or returns false if the caller must write it as in the other
+/// envelopes. A domain is not resolved to its base type, and so becomes a string.
 fn put_captured(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
     match type_oid {
         oid::BOOL | oid::INT2 | oid::INT4 | oid::INT8 | oid::OID => false,
@@ -124,12 +131,15 @@ fn put_captured(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
     }
 }
 
-type Conversion = fn(&str) -> Value;
+type ValueConversion = fn(&str) -> Value;
 
-/// For the types whose polled values differ from ours. A number that is not finite becomes null.
-fn conversion(type_oid: u32) -> Option<Conversion> {
+/// The conversion for a type whose polled values Iggy's source writes differently from our
+/// envelopes. A number that is not finite becomes null.
+fn conversion(type_oid: u32) -> Option<ValueConversion> {
     Some(match type_oid {
-        oid::FLOAT4 => |text| text.parse::<f32>().map_or(Value::Null, |it| f64::from(it).into()),
+        oid::FLOAT4 => {
+            |text| text.parse::<f32>().map_or(Value::Null, |float| f64::from(float).into())
+        }
         oid::FLOAT8 | oid::NUMERIC => |text| text.parse::<f64>().map_or(Value::Null, Value::from),
         oid::TIME | oid::TIMESTAMP => |text| with_fraction(text, 3).into(),
         oid::TIMETZ => |text| with_minutes(with_fraction(text, 3)).into(),
@@ -141,9 +151,11 @@ fn conversion(type_oid: u32) -> Option<Conversion> {
     })
 }
 
-fn each(value: Value, convert: Conversion) -> Value {
+fn convert_elements(value: Value, convert: ValueConversion) -> Value {
     match value {
-        Value::Array(items) => items.into_iter().map(|item| each(item, convert)).collect(),
+        Value::Array(items) => {
+            items.into_iter().map(|item| convert_elements(item, convert)).collect()
+        }
         Value::String(text) => convert(&text),
         other => other,
     }
@@ -157,13 +169,14 @@ fn with_fraction(text: &str, digits: usize) -> String {
     format!("{whole}.{fraction:0<width$}{zone}")
 }
 
-/// The server leaves out the minutes of a zone if they are 0.
+/// Appends `:00` to a time zone offset, whose minutes the server leaves out if they are 0.
 fn with_minutes(text: String) -> String {
     let is_hours = matches!(text.as_bytes(), [.., b'+' | b'-', _, _]);
     if is_hours { text + ":00" } else { text }
 }
 
-/// As the server's text, but without plus signs, and with -1 as a singular.
+/// Formats an interval as Iggy's source does: like the server, but without plus signs, and with a
+/// singular unit after -1.
 fn interval(text: &str) -> String {
     let text = with_fraction(text, 6).replace('+', "");
     let words: Vec<&str> = text.split(' ').collect();

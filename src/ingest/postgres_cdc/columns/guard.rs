@@ -13,8 +13,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::history::{self, ColumnHistory};
-use super::places::{self, Verdict};
-use super::shapes::Shape;
+use super::places::{self, ColumnVerdict};
+use super::shapes::TableShape;
 use crate::config::{ColumnFilter, ColumnRules, TableName};
 use crate::ingest::postgres::relation::{MAX_RELATIONS, Relation};
 use crate::ingest::source::SourceError;
@@ -31,7 +31,7 @@ pub(crate) struct TableColumns {
     /// With their OIDs.
     pub partitions: Vec<(u32, TableName)>,
     /// `None` if the source has no lists.
-    pub shape: Option<Shape>,
+    pub shape: Option<TableShape>,
     pub filter: ColumnFilter,
     /// In the table's order, each with whether changes carry it.
     pub columns: Vec<(String, bool)>,
@@ -91,28 +91,29 @@ impl Guard {
             self.look_up(oid, &name, &names)?;
         }
         let own = self.rules.filter(std::slice::from_ref(&name));
-        let (is_listed, is_sent): (Vec<bool>, Vec<bool>) =
-            match known.and_then(|oid| self.tables.get(&oid)) {
-                Some(table) => {
-                    warnings.extend(lost_labels(&self.rules, table, &names, lsn));
-                    let verdicts = places::judge(table, &self.history.former(table.oid), &names);
-                    let judge = |(verdict, column): (Verdict<'_>, &&str)| match verdict {
-                        Verdict::Renamed(now) => Err(changed(table, column, now)),
-                        _ if name != table.name && !own.sends(column) => Ok((false, false)),
-                        _ => Ok((verdict != Verdict::Excluded, verdict == Verdict::Sent)),
-                    };
-                    verdicts.into_iter().zip(&names).map(judge).collect::<Result<_, _>>()?
-                }
-                None => {
-                    let any = strictest(&self.rules, &names);
-                    let sent = self.history.sent_by_missing(oid, &name);
-                    let judge = |it: &&str| {
-                        let was_sent = sent.as_ref().is_none_or(|sent| sent.contains(it));
-                        (own.sends(it), own.sends(it) && any.sends(it) && was_sent)
-                    };
-                    names.iter().map(judge).unzip()
-                }
-            };
+        let (is_listed, is_sent): (Vec<bool>, Vec<bool>) = match known
+            .and_then(|oid| self.tables.get(&oid))
+        {
+            Some(table) => {
+                warnings.extend(lost_labels(&self.rules, table, &names, lsn));
+                let verdicts = places::validate(table, &self.history.former(table.oid), &names);
+                let decide = |(verdict, column): (ColumnVerdict<'_>, &&str)| match verdict {
+                    ColumnVerdict::Renamed(now) => Err(changed(table, column, now)),
+                    _ if name != table.name && !own.sends(column) => Ok((false, false)),
+                    _ => Ok((verdict != ColumnVerdict::Excluded, verdict == ColumnVerdict::Sent)),
+                };
+                verdicts.into_iter().zip(&names).map(decide).collect::<Result<_, _>>()?
+            }
+            None => {
+                let any = strictest(&self.rules, &names);
+                let sent = self.history.sent_by_missing(oid, &name);
+                let decide = |it: &&str| {
+                    let was_sent = sent.as_ref().is_none_or(|sent| sent.contains(it));
+                    (own.sends(it), own.sends(it) && any.sends(it) && was_sent)
+                };
+                names.iter().map(decide).unzip()
+            }
+        };
         let withheld = (0..names.len()).filter(|at| is_listed[*at] && !is_sent[*at]);
         let withheld: Vec<&str> = withheld.map(|at| names[at]).collect();
         if !withheld.is_empty() {

@@ -53,7 +53,7 @@ impl ColumnHistory {
 
     /// Refuses a table of the catalog that would send a column which `rules` exclude under its
     /// earlier names, or under those of one of its partitions.
-    pub fn judge(&self, rules: &ColumnRules, now: &TableColumns) -> Option<Finding> {
+    pub fn validate(&self, rules: &ColumnRules, now: &TableColumns) -> Option<Finding> {
         let earlier = |oid: u32| {
             let was = self.tables.get(&oid)?;
             let lineage: Vec<TableName> = was.lineage.iter().map(table_name).collect();

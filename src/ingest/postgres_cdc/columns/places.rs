@@ -12,7 +12,7 @@ use crate::statefile::guarded::GuardedColumn;
 
 /// What becomes of one column of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict<'t> {
+pub(super) enum ColumnVerdict<'t> {
     Sent,
     Excluded,
     /// The lists would send this name, but it may have been that of an excluded column.
@@ -22,7 +22,7 @@ pub(super) enum Verdict<'t> {
 }
 
 /// A column that the table has, or may have had at the time of a change.
-struct Candidate<'t> {
+struct CandidateColumn<'t> {
     /// Its name in the catalog; `None` if it was dropped.
     present: Option<&'t str>,
     names: Vec<&'t str>,
@@ -31,9 +31,15 @@ struct Candidate<'t> {
     places: RangeInclusive<usize>,
 }
 
-impl<'t> Candidate<'t> {
-    fn new(present: Option<&'t str>, is_sent: bool, is_carried: bool) -> Candidate<'t> {
-        Candidate { present, names: Vec::from_iter(present), is_sent, is_carried, places: 0..=0 }
+impl<'t> CandidateColumn<'t> {
+    fn new(present: Option<&'t str>, is_sent: bool, is_carried: bool) -> CandidateColumn<'t> {
+        CandidateColumn {
+            present,
+            names: Vec::from_iter(present),
+            is_sent,
+            is_carried,
+            places: 0..=0,
+        }
     }
 
     fn is_at(&self, place: usize, name: &str) -> bool {
@@ -42,64 +48,71 @@ impl<'t> Candidate<'t> {
 }
 
 /// Judges the `names` of a change of `table`, which has also had the `former` columns.
-pub(super) fn judge<'t>(
+pub(super) fn validate<'t>(
     table: &'t TableColumns,
     former: &[&'t GuardedColumn],
     names: &[&str],
-) -> Vec<Verdict<'t>> {
+) -> Vec<ColumnVerdict<'t>> {
     let filter = &table.filter;
-    let by_name = |name: &str| if filter.sends(name) { Verdict::Sent } else { Verdict::Excluded };
+    let by_name =
+        |name: &str| if filter.sends(name) { ColumnVerdict::Sent } else { ColumnVerdict::Excluded };
     let mut present = table.columns.iter();
     let is_in_order = names.iter().all(|name| present.any(|(it, _)| it == name));
     if filter.is_empty() || is_in_order && former.iter().all(|it| it.name.is_empty()) {
         return names.iter().map(|name| by_name(name)).collect();
     }
     let candidates = candidates(table, former);
-    let judge_one = |(place, name): (usize, &&str)| {
+    let verdict_of = |(place, name): (usize, &&str)| {
         let is_listed = filter.sends(name);
-        let hidden = if is_listed { Verdict::Withheld } else { Verdict::Excluded };
+        let hidden = if is_listed { ColumnVerdict::Withheld } else { ColumnVerdict::Excluded };
         let mut named = candidates.iter().filter(|it| it.is_at(place, name)).peekable();
         if named.peek().is_some() {
             let is_sent = named.all(|it| it.is_sent) && (is_listed || !filter.has_exclusions());
-            return if is_sent { Verdict::Sent } else { hidden };
+            return if is_sent { ColumnVerdict::Sent } else { hidden };
         }
-        let is_elsewhere = |it: &Candidate<'_>| (0..names.len()).any(|at| it.is_at(at, names[at]));
+        let is_elsewhere =
+            |it: &CandidateColumn<'_>| (0..names.len()).any(|at| it.is_at(at, names[at]));
         let mut possible =
             candidates.iter().filter(|it| it.places.contains(&place) && !is_elsewhere(it));
         match is_listed {
             true if possible.clone().next().is_some() && possible.all(|it| it.is_sent) => {
-                Verdict::Sent
+                ColumnVerdict::Sent
             }
             false if filter.has_exclusions() => {
                 let sent = possible.find_map(|it| it.present.filter(|_| it.is_sent));
-                sent.map_or(hidden, Verdict::Renamed)
+                sent.map_or(hidden, ColumnVerdict::Renamed)
             }
             _ => hidden,
         }
     };
-    names.iter().enumerate().map(judge_one).collect()
+    names.iter().enumerate().map(verdict_of).collect()
 }
 
 /// In the order of their numbers. The last stands for those that were added and dropped unseen.
-fn candidates<'t>(table: &'t TableColumns, former: &[&'t GuardedColumn]) -> Vec<Candidate<'t>> {
+fn candidates<'t>(
+    table: &'t TableColumns,
+    former: &[&'t GuardedColumn],
+) -> Vec<CandidateColumn<'t>> {
     let mut by_number = BTreeMap::new();
     for (number, (name, is_carried)) in table.numbers.iter().zip(&table.columns) {
         let is_sent = table.filter.sends(name);
-        by_number.insert(*number, Candidate::new(Some(name), is_sent, *is_carried));
+        by_number.insert(*number, CandidateColumn::new(Some(name), is_sent, *is_carried));
     }
     for column in former {
-        let dropped = || Candidate::new(None, true, false);
+        let dropped = || CandidateColumn::new(None, true, false);
         let candidate = by_number.entry(column.attnum()).or_insert_with(dropped);
         candidate.is_sent &= column.is_sent || candidate.present.is_some();
         candidate.names.push(&column.name);
     }
-    let mut candidates: Vec<Candidate<'t>> = by_number.into_values().collect();
+    let mut candidates: Vec<CandidateColumn<'t>> = by_number.into_values().collect();
     let mut carried = 0;
     for (earlier, candidate) in candidates.iter_mut().enumerate() {
         candidate.places = carried..=earlier;
         carried += usize::from(candidate.is_carried);
     }
-    candidates
-        .push(Candidate { places: carried..=usize::MAX, ..Candidate::new(None, false, false) });
+    candidates.push(CandidateColumn {
+        places: carried..=usize::MAX,
+        ..CandidateColumn::new(None, false, false)
+    });
     candidates
 }

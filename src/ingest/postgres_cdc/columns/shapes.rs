@@ -15,7 +15,7 @@ use crate::pg_wire::ServerError;
 use crate::pg_wire::query::Rows;
 use crate::status::reason;
 
-/// The select list for the [`Shape`] of table `c`.
+/// The select list for the [`TableShape`] of table `c`.
 pub(crate) const SHAPE: &str = "c.oid, pg_catalog.hashtextextended(ARRAY(SELECT (attnum, attname) \
     FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped \
     ORDER BY attnum)::pg_catalog.text, 0) AS columns, \
@@ -26,16 +26,16 @@ pub(crate) const SHAPE: &str = "c.oid, pg_catalog.hashtextextended(ARRAY(SELECT 
 
 /// Hashes of a table's numbered columns, and of its parents and partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Shape {
+pub(crate) struct TableShape {
     columns: i64,
     relatives: i64,
 }
 
-impl Shape {
+impl TableShape {
     /// Reads the values of [`SHAPE`].
-    pub fn read(row: Record<'_>) -> Result<(u32, Shape), Finding> {
+    pub fn read(row: Record<'_>) -> Result<(u32, TableShape), Finding> {
         let (columns, relatives) = (row.parsed("columns")?, row.parsed("relatives")?);
-        Ok((row.parsed("oid")?, Shape { columns, relatives }))
+        Ok((row.parsed("oid")?, TableShape { columns, relatives }))
     }
 }
 
@@ -43,7 +43,7 @@ impl Shape {
 #[derive(Debug, Default)]
 pub(crate) struct Shapes {
     /// By OID, each with whether a list applies, without which its columns do not matter.
-    known: HashMap<u32, (Shape, bool)>,
+    known: HashMap<u32, (TableShape, bool)>,
     /// The tables whose rows wait.
     unverified: Vec<u32>,
 }
@@ -78,9 +78,10 @@ impl Shapes {
         let failed =
             |why: String| retry(format!("query_failed: querying a table's definition: {why}"));
         let rows = answer.map_err(|error| failed(error.to_string()))?;
-        let found = read_all("a table", &rows, Shape::read).map_err(|it| failed(it.to_string()))?;
+        let found =
+            read_all("a table", &rows, TableShape::read).map_err(|it| failed(it.to_string()))?;
         let Some(asked) = self.unverified.first().copied() else { return Ok(()) };
-        let is_same = |(oid, now): &(u32, Shape)| {
+        let is_same = |(oid, now): &(u32, TableShape)| {
             self.known.get(&asked).filter(|_| *oid == asked).is_some_and(|(was, has_list)| {
                 was.relatives == now.relatives && (was.columns == now.columns || !has_list)
             })

@@ -43,7 +43,7 @@ impl Capture {
         let (ancestors, partitions, shape) = Default::default();
         let table =
             TableColumns { oid: 7, name, ancestors, partitions, shape, filter, columns, numbers };
-        if let Some(finding) = self.selector.guard.history.judge(&self.selector.rules, &table) {
+        if let Some(finding) = self.selector.guard.history.validate(&self.selector.rules, &table) {
             return Err(finding.found);
         }
         self.selector.learn(vec![table], Lsn(BEFORE), Lsn(1));
@@ -244,7 +244,7 @@ fn ids_are_frozen() {
 fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
     let keys = "header_columns = ['a', 'absent']\nid_column = 'a'";
     let relation = Capture::new(keys).define(7, "users", "a");
-    let labels = Labels::new(&parse(keys).unwrap(), &relation);
+    let labels = ColumnLabels::new(&parse(keys).unwrap(), &relation);
     let (longest, too_long) = ([b'x'; 255], [b'x'; 256]);
     for (value, kind, omitted) in [
         (Column::Text(&longest), 2, ""),

@@ -3,8 +3,8 @@
 
 use hashbrown::HashMap;
 
-use super::{Coverage, Survey, Surveyed};
-use crate::batch::{Custody, KnownTable};
+use super::{Coverage, SchemaInventory, Surveyed};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::setup::few;
@@ -20,7 +20,7 @@ const AWAY: u32 = 1;
 
 /// A table, or a schema under its name in `tables`.
 #[derive(Clone, Debug)]
-struct Entry {
+struct RosterEntry {
     name: TableName,
     arrival: u32,
     /// The entry was captured at least up to this LSN.
@@ -29,7 +29,7 @@ struct Entry {
 
 /// The result of one comparison.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct RosterChanges {
     /// The WAL in which a table that has returned was not captured, and why.
     pub gap: Option<(Lsn, Lsn, String)>,
     pub warnings: Vec<Finding>,
@@ -38,49 +38,51 @@ pub(crate) struct Changes {
 
 /// The entries by OID, in the order of the survey.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Roster {
-    entries: Vec<(u32, Entry)>,
+pub(crate) struct SchemaRoster {
+    entries: Vec<(u32, RosterEntry)>,
 }
 
 /// One comparison in progress.
 #[derive(Default)]
-struct Comparison {
+struct RosterComparison {
     /// The entries that the survey has not matched yet, by OID and whether they are schemas.
-    before: HashMap<(u32, bool), Entry>,
-    after: Vec<(u32, Entry)>,
+    before: HashMap<(u32, bool), RosterEntry>,
+    after: Vec<(u32, RosterEntry)>,
     /// How far the schemas that were surveyed before are verified, by name.
     watched: HashMap<String, Lsn>,
     position: Lsn,
-    returned: Vec<Entry>,
+    returned: Vec<RosterEntry>,
     uncaptured: Vec<(Coverage, String)>,
     joined: Vec<String>,
     keyless: Vec<String>,
 }
 
-impl Roster {
+impl SchemaRoster {
     /// Takes the entries out of the saved tables.
-    pub fn take(saved: &mut Vec<KnownTable>) -> Roster {
+    pub fn take(saved: &mut Vec<KnownTable>) -> SchemaRoster {
         let arrival = |table: &KnownTable| match table.custody {
-            Custody::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
+            CaptureStatus::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
             _ => None,
         };
         let entry = |table: KnownTable| {
             let (arrival, verified) = (arrival(&table)?, Lsn(table.since));
             let name = TableName { schema: table.schema, name: table.name };
-            Some((table.oid, Entry { name, arrival, verified }))
+            Some((table.oid, RosterEntry { name, arrival, verified }))
         };
         let entries = saved.extract_if(.., |table| arrival(table).is_some());
-        Roster { entries: entries.filter_map(entry).collect() }
+        SchemaRoster { entries: entries.filter_map(entry).collect() }
     }
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.entries.iter().cloned().map(|(oid, Entry { name, arrival, verified })| KnownTable {
-            oid,
-            schema: name.schema,
-            name: name.name,
-            since: verified.0,
-            custody: Custody::Succeeded((MARK << 32) | u64::from(arrival)),
+        self.entries.iter().cloned().map(|(oid, RosterEntry { name, arrival, verified })| {
+            KnownTable {
+                oid,
+                schema: name.schema,
+                name: name.name,
+                since: verified.0,
+                custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(arrival)),
+            }
         })
     }
 
@@ -90,17 +92,22 @@ impl Roster {
     }
 
     /// Compares a survey with the one before. Everything before `position` is delivered.
-    pub fn review(&mut self, survey: &Survey, tables: &Tables, position: Lsn) -> Changes {
-        let key = |(oid, entry): &(u32, Entry)| (*oid, entry.arrival, entry.name.clone());
+    pub fn review(
+        &mut self,
+        inventory: &SchemaInventory,
+        tables: &Tables,
+        position: Lsn,
+    ) -> RosterChanges {
+        let key = |(oid, entry): &(u32, RosterEntry)| (*oid, entry.arrival, entry.name.clone());
         let keys: Vec<_> = self.entries.iter().map(key).collect();
         let before = self.entries.drain(..).map(|(oid, it)| ((oid, it.name.is_schema()), it));
         let mut comparison =
-            Comparison { before: before.collect(), position, ..Comparison::default() };
-        comparison.schemas(survey, tables);
-        survey.tables.iter().for_each(|table| comparison.table(table, tables));
+            RosterComparison { before: before.collect(), position, ..RosterComparison::default() };
+        comparison.schemas(inventory, tables);
+        inventory.tables.iter().for_each(|table| comparison.table(table, tables));
         self.entries = std::mem::take(&mut comparison.after);
         let must_save = !self.entries.iter().map(key).eq(keys);
-        let mut changes = Changes { must_save, ..comparison.changes(survey.wal_end) };
+        let mut changes = RosterChanges { must_save, ..comparison.changes(inventory.wal_end) };
         if must_save && self.entries.len() >= MAX_TABLES {
             changes.warnings.push(warning(
                 "schema_tables",
@@ -112,15 +119,15 @@ impl Roster {
     }
 }
 
-impl Comparison {
-    fn schemas(&mut self, survey: &Survey, tables: &Tables) {
+impl RosterComparison {
+    fn schemas(&mut self, inventory: &SchemaInventory, tables: &Tables) {
         let earlier = self.before.values().filter(|entry| entry.name.is_schema());
         self.watched = earlier.map(|it| (it.name.schema.clone(), it.verified)).collect();
-        for schema in &survey.schemas {
+        for schema in &inventory.schemas {
             let name = TableName::of_schema(&schema.name);
             let Some(oid) = schema.oid else {
                 let lost = self.before.iter().filter(|(_, entry)| entry.name == name);
-                let away = |it: &Entry| Entry { arrival: AWAY, ..it.clone() };
+                let away = |it: &RosterEntry| RosterEntry { arrival: AWAY, ..it.clone() };
                 self.after.extend(lost.map(|((oid, _), entry)| (*oid, away(entry))));
                 continue;
             };
@@ -133,11 +140,11 @@ impl Comparison {
                 }
                 _ => {}
             }
-            self.after.push((oid, Entry { name, arrival: 0, verified: self.position }));
+            self.after.push((oid, RosterEntry { name, arrival: 0, verified: self.position }));
         }
         // Removing a schema from the configuration also forgets its tables.
         let watched = &self.watched;
-        self.before.retain(|_, Entry { name, .. }| {
+        self.before.retain(|_, RosterEntry { name, .. }| {
             tables.has_schema(&name.schema) || !watched.contains_key(&name.schema)
         });
     }
@@ -160,7 +167,7 @@ impl Comparison {
                     }
                     _ => {}
                 }
-                Entry { name, arrival: table.arrival, verified: self.position }
+                RosterEntry { name, arrival: table.arrival, verified: self.position }
             }
             (_, Some(was)) if was.arrival == AWAY => was,
             // Its schema has just been removed from the configuration.
@@ -172,13 +179,16 @@ impl Comparison {
                 let is_new = was.is_none() && watched.is_none() && tables.has_schema(&name.schema);
                 self.uncaptured.extend((has_room && !is_new).then_some((coverage, shown)));
                 let verified = watched.unwrap_or(self.position);
-                Entry { arrival: AWAY, ..was.unwrap_or(Entry { name, arrival: AWAY, verified }) }
+                RosterEntry {
+                    arrival: AWAY,
+                    ..was.unwrap_or(RosterEntry { name, arrival: AWAY, verified })
+                }
             }
         };
         self.after.extend(has_room.then_some((table.oid, entry)));
     }
 
-    fn changes(&self, wal_end: Lsn) -> Changes {
+    fn changes(&self, wal_end: Lsn) -> RosterChanges {
         let of = |coverage: Coverage| {
             let same = self.uncaptured.iter().filter(|it| it.0 == coverage);
             coverage.warning(&same.map(|it| it.1.clone()).collect::<Vec<_>>())
@@ -202,7 +212,7 @@ impl Comparison {
         let names: Vec<String> = self.returned.iter().map(|it| it.name.to_string()).collect();
         let why = format!("rows may have been written while {} was not captured", few(&names));
         let first = self.returned.iter().map(|entry| entry.verified).min();
-        Changes { gap: first.map(|first| (first, wal_end, why)), warnings, must_save: false }
+        RosterChanges { gap: first.map(|first| (first, wal_end, why)), warnings, must_save: false }
     }
 }
 

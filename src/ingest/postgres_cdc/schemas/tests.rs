@@ -1,14 +1,14 @@
 //! The roster, over sequences of surveys.
 
 use super::*;
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 
 fn selected() -> Tables {
     Tables::List(vec![TableName::of_schema("sales")])
 }
 
 /// Schema `sales`, whose tables are given as OID, coverage and arrival. Created ones arrive at 10.
-fn survey(tables: &[(u32, Coverage, u32)]) -> Survey {
+fn inventory(tables: &[(u32, Coverage, u32)]) -> SchemaInventory {
     let table = |&(oid, coverage, arrival): &(u32, Coverage, u32)| {
         let schema = if coverage == Coverage::Outside { "attic" } else { "sales" };
         let name = TableName { schema: schema.into(), name: format!("t{oid}") };
@@ -23,20 +23,20 @@ fn survey(tables: &[(u32, Coverage, u32)]) -> Survey {
             is_partition: false,
         }
     };
-    Survey {
+    SchemaInventory {
         schemas: vec![Schema { name: "sales".into(), oid: Some(2), is_unpublished: false }],
         tables: tables.iter().map(table).collect(),
         wal_end: Lsn(900),
-        ..Survey::default()
+        ..SchemaInventory::default()
     }
 }
 
 /// Reviews each survey after a restart, 100 bytes of WAL apart. Returns the warnings and gaps.
-fn story(surveys: &[Survey]) -> Vec<String> {
+fn story(surveys: &[SchemaInventory]) -> Vec<String> {
     let (mut saved, mut told) = (Vec::new(), Vec::new());
-    for (survey, step) in surveys.iter().zip(1..) {
-        let mut roster = Roster::take(&mut saved);
-        let changes = roster.review(survey, &selected(), Lsn(step * 100));
+    for (inventory, step) in surveys.iter().zip(1..) {
+        let mut roster = SchemaRoster::take(&mut saved);
+        let changes = roster.review(inventory, &selected(), Lsn(step * 100));
         told.extend(changes.warnings.iter().map(|it| it.code.to_owned()));
         told.extend(changes.gap.map(|(first, last, _)| format!("gap {}..{}", first.0, last.0)));
         saved.extend(roster.saved());
@@ -48,7 +48,7 @@ fn story(surveys: &[Survey]) -> Vec<String> {
 fn only_rows_that_were_not_sent_are_reported() {
     use Coverage::{Captured, Delegated, Outside, Unlogged};
     let of = |steps: &[Option<(Coverage, u32)>]| {
-        let step = |it: &Option<(Coverage, u32)>| survey(it.map(|(a, b)| (5, a, b)).as_slice());
+        let step = |it: &Option<(Coverage, u32)>| inventory(it.map(|(a, b)| (5, a, b)).as_slice());
         story(&steps.iter().map(step).collect::<Vec<_>>()).join(", ")
     };
     let (created, moved, left) = (Some((Captured, 10)), Some((Captured, 12)), Some((Outside, 11)));
@@ -63,27 +63,27 @@ fn only_rows_that_were_not_sent_are_reported() {
 
 #[test]
 fn a_schema_that_had_another_name_leaves_a_gap_record() {
-    let mut missing = survey(&[]);
+    let mut missing = inventory(&[]);
     missing.schemas[0].oid = None;
-    assert_eq!(story(&[survey(&[]), missing, survey(&[]), survey(&[])]), ["gap 100..900"]);
+    assert_eq!(story(&[inventory(&[]), missing, inventory(&[]), inventory(&[])]), ["gap 100..900"]);
 }
 
 #[test]
 fn the_roster_is_bounded_and_its_limit_is_reported_once() {
     let tables: Vec<_> = (5..5_000).map(|oid| (oid, Coverage::Captured, 12)).collect();
-    assert_eq!(story(&[survey(&tables), survey(&tables)]), ["schema_tables"]);
+    assert_eq!(story(&[inventory(&tables), inventory(&tables)]), ["schema_tables"]);
 }
 
 #[test]
 fn the_saved_form_of_an_entry_is_fixed() {
-    let mut roster = Roster::default();
-    roster.review(&survey(&[(5, Coverage::Captured, 10)]), &selected(), Lsn(100));
+    let mut roster = SchemaRoster::default();
+    roster.review(&inventory(&[(5, Coverage::Captured, 10)]), &selected(), Lsn(100));
     let entry = |oid, name: &str, at| KnownTable {
         oid,
         schema: "sales".into(),
         name: name.into(),
         since: 100,
-        custody: Custody::Succeeded(at),
+        custody: CaptureStatus::Succeeded(at),
     };
     let expected = [entry(2, "*", 0xFFFF_FFFE_0000_0000), entry(5, "t5", 0xFFFF_FFFE_0000_000A)];
     assert_eq!(roster.saved().collect::<Vec<_>>(), expected);

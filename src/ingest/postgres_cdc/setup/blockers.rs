@@ -1,10 +1,10 @@
 //! The finding of a new slot that waits for open transactions.
 
-use super::{Answer, facts};
+use super::{SetupAnswer, facts};
 use crate::ingest::postgres::finding::{Finding, Level};
 
 /// Names the transactions in the answer to [`super::sql::BLOCKERS`].
-pub(super) fn finding(slot: &str, answer: &Answer) -> Finding {
+pub(super) fn finding(slot: &str, answer: &SetupAnswer) -> Finding {
     let who = match answer {
         Ok(rows) => facts::records("open transactions", rows)
             .map(|row| {

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::detached::{Orphan, Parent};
 use super::facts::{ColumnFact, read_all};
-use super::judge::Identities;
-use super::sql::{self, Which};
+use super::sql::{self, QueriedTables};
+use super::validate::Identities;
 use crate::config::{ColumnRules, Decoder, TableName};
 use crate::ingest::postgres::columns::names::{self, Described};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::history::ColumnHistory;
-use crate::ingest::postgres_cdc::columns::shapes::Shape;
+use crate::ingest::postgres_cdc::columns::shapes::TableShape;
 use crate::pg_wire::query::Rows;
 
 /// Precedes the advice for a name that matches nothing, once the slot may hold changes.
@@ -24,14 +24,14 @@ const IF_DROPPED: &str = "if its table was dropped, keep the list, or the table'
 pub(super) struct ColumnCheck {
     pub rules: Arc<ColumnRules>,
     pub history: ColumnHistory,
-    /// The result of [`ColumnCheck::judge`].
+    /// The result of [`ColumnCheck::validate`].
     pub tables: Vec<TableColumns>,
 }
 
 impl ColumnCheck {
     /// The query about columns. A list also covers the partitions and the inheriting tables of the
     /// table that it names, so with lists two queries about those come first.
-    pub fn sql(&self, which: Which<'_>) -> String {
+    pub fn sql(&self, which: QueriedTables<'_>) -> String {
         match self.rules.lists.is_empty() {
             true => sql::columns(which),
             false => [sql::shapes, sql::ancestors, sql::columns].map(|sql| sql(which)).join("; "),
@@ -39,7 +39,7 @@ impl ColumnCheck {
     }
 
     /// Takes the answer to [`ColumnCheck::sql`], whose columns are in `catalog`.
-    pub fn judge(
+    pub fn validate(
         &mut self,
         answer: &[Rows],
         catalog: Identities<'_>,
@@ -48,7 +48,7 @@ impl ColumnCheck {
         if rules.is_empty() {
             return Ok(Vec::new());
         }
-        let kinship = Kinship::read(answer, catalog)?;
+        let kinship = Inheritance::read(answer, catalog)?;
         let parents = kinship.parents(rules, catalog.columns);
         let (mut findings, mut all, mut tables) = (Vec::new(), Vec::new(), Vec::new());
         for facts in catalog.columns.chunk_by(|one, other| one.table == other.table) {
@@ -76,7 +76,7 @@ impl ColumnCheck {
             let shape = traits.map(|it| it.shape);
             let table =
                 TableColumns { oid, name, ancestors, partitions, shape, filter, columns, numbers };
-            findings.extend(self.history.judge(rules, &table));
+            findings.extend(self.history.validate(rules, &table));
             findings.extend(excluded_key(&table, facts, catalog));
             tables.push(table);
         }
@@ -97,30 +97,31 @@ impl ColumnCheck {
 
 /// What [`sql::shapes`] says about one table.
 struct Traits {
-    shape: Shape,
+    shape: TableShape,
     has_moved: bool,
     is_parent: bool,
 }
 
 /// How the captured tables are related.
 #[derive(Default)]
-struct Kinship {
+struct Inheritance {
     oids: BTreeMap<TableName, u32>,
     traits: BTreeMap<u32, Traits>,
     ancestors: BTreeMap<TableName, Vec<TableName>>,
     partitions: BTreeMap<TableName, Vec<(u32, TableName)>>,
 }
 
-impl Kinship {
+impl Inheritance {
     /// Reads the answer to [`ColumnCheck::sql`].
-    fn read(answer: &[Rows], catalog: Identities<'_>) -> Result<Kinship, Finding> {
+    fn read(answer: &[Rows], catalog: Identities<'_>) -> Result<Inheritance, Finding> {
         let without_last = |count: usize| &answer[..answer.len().saturating_sub(count)];
         let traits = read_all("tables", without_last(2), |row| {
-            let (oid, shape) = Shape::read(row)?;
+            let (oid, shape) = TableShape::read(row)?;
             let (has_moved, is_parent) = (row.flag("has_moved")?, row.flag("is_parent")?);
             Ok((oid, Traits { shape, has_moved, is_parent }))
         })?;
-        let mut kinship = Kinship { traits: traits.into_iter().collect(), ..Kinship::default() };
+        let mut kinship =
+            Inheritance { traits: traits.into_iter().collect(), ..Inheritance::default() };
         for (table, ancestor) in read_all("partitions", without_last(1), |row| {
             Ok((row.table("schema", "name")?, row.table("parent_schema", "parent_name")?))
         })? {

@@ -19,7 +19,7 @@ use crate::pg_wire::Notice;
 use crate::pg_wire::query::Rows;
 use crate::status::reason::STANDBY_AWAITED;
 
-pub(crate) use readiness::{Host, Node, review};
+pub(crate) use readiness::{Host, SlotSyncServer, review};
 
 /// The first version with failover slots.
 pub(super) const SINCE: u32 = 170_000;

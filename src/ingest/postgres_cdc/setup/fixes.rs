@@ -90,7 +90,7 @@ pub fn invalidated(cause: &str) -> String {
 }
 
 /// For a captured table that is called `now`. `has_heir`: another table has taken its name.
-pub fn renamed(tables: &Tables, (was, now): (&TableName, &TableName), has_heir: bool) -> String {
+pub fn renamed(tables: &Tables, was: &TableName, now: &TableName, has_heir: bool) -> String {
     let listed = if let Tables::List(listed) = tables { listed.as_slice() } else { &[] };
     let kept: Vec<&TableName> = listed.iter().filter(|it| has_heir || *it != was).collect();
     let setting = |tables: &[&TableName]| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, QueryRequest, Session, sql};
+use super::{QueryRequest, Session, SetupAnswer, sql};
 use crate::config::TableName;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, Notice, ServerError};
@@ -220,7 +220,7 @@ impl Fake {
     ///
     /// # Panics
     /// If the query is not one that set-up issues.
-    pub fn answer(&mut self, ask: &QueryRequest) -> Answer {
+    pub fn answer(&mut self, ask: &QueryRequest) -> SetupAnswer {
         self.asked.push(ask.clone());
         let one = |columns: &[&str], values: &[&str]| {
             Ok(rows(columns, vec![values.iter().map(|v| Some((*v).to_owned())).collect()]))

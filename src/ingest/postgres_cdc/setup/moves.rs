@@ -2,7 +2,7 @@
 
 use super::SetupOptions;
 use super::facts::{ColumnFact, Table};
-use super::judge::{Identities, few};
+use super::validate::{Identities, few};
 use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
 
@@ -29,7 +29,7 @@ impl RowMoves {
         self.policy == OnRowMoved::DeleteOld
     }
 
-    pub(super) fn judge(&self, catalog: Identities<'_>) -> Vec<Finding> {
+    pub(super) fn validate(&self, catalog: Identities<'_>) -> Vec<Finding> {
         let options = catalog.options;
         if !(options.operations.update && options.operations.delete) {
             return Vec::new();

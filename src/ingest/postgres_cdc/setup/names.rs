@@ -3,8 +3,8 @@
 
 use super::facts::{Record, Table, read_all};
 use super::fixes::ACCEPT;
-use super::{SetupOptions, judge, sql};
-use crate::batch::{Custody, KnownTable};
+use super::{SetupOptions, sql, validate};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
@@ -42,7 +42,7 @@ impl Names<'_> {
     pub fn sql(&self, known: &[KnownTable]) -> Option<String> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
         let is_owed = |table: &&KnownTable| {
-            matches!(table.custody, Custody::Captured | Custody::Disputed)
+            matches!(table.custody, CaptureStatus::Captured | CaptureStatus::Disputed)
                 && !self.tables.has_schema(&table.schema)
         };
         let owed: Vec<&KnownTable> = known.iter().filter(is_owed).collect();
@@ -51,7 +51,7 @@ impl Names<'_> {
 
     /// The first table whose rows no longer arrive.
     pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
-        let found = read_all("captured tables", answer, |row| self.judge(row))?;
+        let found = read_all("captured tables", answer, |row| self.validate(row))?;
         Ok(found.into_iter().flatten().next())
     }
 
@@ -59,13 +59,13 @@ impl Names<'_> {
     pub fn holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
         let found = read_all("captured tables", answer, |row| {
             let TableName { schema, name } = row.table("schema", "name")?;
-            let (since, custody) = (as_of.0, Custody::Captured);
+            let (since, custody) = (as_of.0, CaptureStatus::Captured);
             Ok(row.optional("holder")?.map(|oid| KnownTable { oid, schema, name, since, custody }))
         })?;
         Ok(found.into_iter().flatten().collect())
     }
 
-    fn judge(&self, row: Record<'_>) -> Result<Option<Missed>, Finding> {
+    fn validate(&self, row: Record<'_>) -> Result<Option<Missed>, Finding> {
         let table = row.table("schema", "name")?;
         let now = row.value("now_name").map(|_| row.table("now_schema", "now_name")).transpose()?;
         let now = now.filter(|now| !self.tables.includes(&now.schema, &now.name));
@@ -91,7 +91,7 @@ impl Names<'_> {
     }
 
     fn unpublished(&self, table: &TableName, now: Option<&TableName>) -> Finding {
-        let mut finding = judge::unpublished(table, self.publication);
+        let mut finding = validate::unpublished(table, self.publication);
         if let Some(now) = now {
             finding.found.push_str(&format!("; the table that had this name is {now} now"));
         }
@@ -130,8 +130,8 @@ pub(super) fn missing(
         return Finding::refusal("table_missing", found, expected, fix);
     };
     // A name is watched only while a captured table is recorded under it.
-    let is_owed =
-        *custody == Custody::Captured || *custody == Custody::Disputed && !options.accept_gap;
+    let is_owed = *custody == CaptureStatus::Captured
+        || *custody == CaptureStatus::Disputed && !options.accept_gap;
     let is_same = options.known_by.as_ref() == Some(&options.publication);
     let goes_on = is_owed && is_same && is_published && !options.row_keys;
     let level = if goes_on { Level::Warning } else { Level::Refusal };
@@ -151,7 +151,7 @@ pub(super) fn missing(
 /// For `tidegate check`: the renamed tables that stopped the capture and are still not configured.
 pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
     let is_open = |known: &&KnownTable| {
-        known.custody == Custody::Disputed
+        known.custody == CaptureStatus::Disputed
             && options.tables.lists(&known.schema, &known.name)
             && tables.iter().all(|table| table.oid != known.oid)
     };

@@ -122,7 +122,7 @@ pub fn published(names: &[String], version: u32) -> String {
 
 /// The tables that a query covers.
 #[derive(Clone, Copy, Debug)]
-pub enum Which<'a> {
+pub enum QueriedTables<'a> {
     /// The named tables.
     Named(&'a [TableName]),
     /// The named tables, and those of the named schemas whose names this decoder sends.
@@ -133,11 +133,11 @@ pub enum Which<'a> {
     Every,
 }
 
-impl Which<'_> {
+impl QueriedTables<'_> {
     fn condition(&self) -> String {
         match self {
-            Which::Named([]) => "false".to_owned(),
-            Which::Named(tables) => {
+            QueriedTables::Named([]) => "false".to_owned(),
+            QueriedTables::Named(tables) => {
                 let mut list = String::new();
                 for table in *tables {
                     let comma = if list.is_empty() { "" } else { ", " };
@@ -152,14 +152,14 @@ impl Which<'_> {
                 format!(
                     "({is_named} OR ('*', c.relname) IN ({list}) AND c.relkind = 'r' \
                      AND c.relpersistence = 'p' AND {})",
-                    Which::Every.condition()
+                    QueriedTables::Every.condition()
                 )
             }
-            Which::Schemas(entries, decoder) => {
+            QueriedTables::Schemas(entries, decoder) => {
                 let named: Vec<_> = entries.iter().filter(|it| !it.is_schema()).cloned().collect();
                 let is_named = match named.is_empty() {
                     true => "false".to_owned(),
-                    false => Which::Named(&named).condition(),
+                    false => QueriedTables::Named(&named).condition(),
                 };
                 let is_sent = match decoder {
                     Decoder::TestDecoding => "c.relkind = 'r'".to_owned(),
@@ -174,12 +174,12 @@ impl Which<'_> {
                 let is_selected = selects(entries, "n", "c");
                 format!("({is_named} OR {is_selected} AND c.relpersistence = 'p' AND {is_sent})")
             }
-            Which::Published(names) => format!(
+            QueriedTables::Published(names) => format!(
                 "(n.nspname, c.relname) IN (SELECT schemaname, tablename FROM \
                  pg_catalog.pg_publication_tables WHERE pubname IN ({}))",
                 literals(names)
             ),
-            Which::Every => "c.relkind IN ('r', 'p') AND n.nspname NOT IN \
+            QueriedTables::Every => "c.relkind IN ('r', 'p') AND n.nspname NOT IN \
                 ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_'"
                 .to_owned(),
         }
@@ -190,7 +190,7 @@ impl Which<'_> {
 const IN_INDEX: &str = "a.attnum = ANY ((i.indkey::pg_catalog.int2[])[:i.indnkeyatts - 1])";
 
 /// About tables and, under each partitioned one, its partitions.
-pub fn tables(which: Which<'_>) -> String {
+pub fn tables(which: QueriedTables<'_>) -> String {
     format!(
         "WITH asked AS (SELECT c.oid AS root FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {}), \
@@ -228,7 +228,7 @@ const BASE_TYPE: &str = "(SELECT pg_catalog.min(b.oid) FROM pg_catalog.pg_type t
     WHERE t.oid = a.atttypid AND t.typtype = 'd' AND t.typcategory <> 'A')";
 
 /// About the columns of tables, in their order.
-pub fn columns(which: Which<'_>) -> String {
+pub fn columns(which: QueriedTables<'_>) -> String {
     format!(
         "SELECT n.nspname AS schema, c.relname AS name, c.relreplident = 'f' AS is_full, \
          a.attname AS column, a.attnum AS number, \
@@ -249,7 +249,7 @@ pub fn columns(which: Which<'_>) -> String {
 }
 
 /// The shape of each table, and whether it may have had a parent or a child.
-pub(super) fn shapes(which: Which<'_>) -> String {
+pub(super) fn shapes(which: QueriedTables<'_>) -> String {
     format!(
         "SELECT {SHAPE}, {HAS_MOVED} AS has_moved, \
          c.relkind = 'p' OR c.relhassubclass AS is_parent FROM pg_catalog.pg_class c \
@@ -259,7 +259,7 @@ pub(super) fn shapes(which: Which<'_>) -> String {
 }
 
 /// One row for each table that one of these is a partition of, or inherits from, at any depth.
-pub fn ancestors(which: Which<'_>) -> String {
+pub fn ancestors(which: QueriedTables<'_>) -> String {
     format!(
         "WITH RECURSIVE up AS (SELECT n.nspname, c.relname, h.inhparent \
          FROM pg_catalog.pg_inherits h JOIN pg_catalog.pg_class c ON c.oid = h.inhrelid \

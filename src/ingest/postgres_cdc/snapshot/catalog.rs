@@ -1,4 +1,4 @@
-//! The catalog queries of a snapshot, and the judgement of whether a table can be read.
+//! The catalog queries of a snapshot, and the check of whether a table can be read.
 //!
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
@@ -15,7 +15,7 @@ const WHAT: &str = "the table of a snapshot";
 
 /// A table as the stream describes it, with the key in whose order it is read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Layout {
+pub(crate) struct SnapshotLayout {
     pub table: TableName,
     pub oid: u32,
     pub is_partitioned: bool,
@@ -81,7 +81,7 @@ pub(crate) fn read_tables(answer: &[Rows]) -> Result<Vec<(u32, TableName)>, Find
     read_all(WHAT, answer, |row| Ok((row.parsed("oid")?, row.table("schema", "name")?)))
 }
 
-/// Describes a table to [`judge`], with one row for each column. The query changes nothing.
+/// Describes a table to [`validate`], with one row for each column. The query changes nothing.
 pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version: u32) -> String {
     let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
     let (published, is_sent) = match publication.map(quote_literal) {
@@ -153,11 +153,11 @@ const KEY_PLACE: &str = "SELECT place, (SELECT s.nspname FROM pg_catalog.pg_opcl
     WHERE i.indkey[place] = a.attnum LIMIT 1";
 
 /// The layout in the answer to [`describe_sql`], or why the table cannot be read.
-pub(crate) fn judge(
+pub(crate) fn validate(
     table: &TableName,
     filter: &ColumnFilter,
     answer: &[Rows],
-) -> Result<Layout, Finding> {
+) -> Result<SnapshotLayout, Finding> {
     let first = records(WHAT, answer).next();
     let Some(first) = first.filter(|row| row.value("is_published") == Some("t")) else {
         return Err(Finding::refusal(
@@ -167,7 +167,7 @@ pub(crate) fn judge(
             "create the table and add it to the publication",
         ));
     };
-    judge_server(table, first)?;
+    validate_server(table, first)?;
     let (mut columns, mut key, mut denied) = (Vec::new(), Vec::new(), Vec::new());
     for row in records(WHAT, answer).filter(|row| row.value("column").is_some()) {
         let (name, type_oid) = (row.text("column")?, row.parsed("type_oid")?);
@@ -197,11 +197,11 @@ pub(crate) fn judge(
         let is_granted = |name: &String| first.value(&format!("may_select_{name}")) == Some("t");
         denied.extend(key.iter().map(|it| it.name.clone()).filter(|name| !is_granted(name)));
     }
-    judge_access(table, first, filter, &denied)?;
+    validate_access(table, first, filter, &denied)?;
     if key.is_empty() {
         return Err(without_key(table));
     }
-    Ok(Layout {
+    Ok(SnapshotLayout {
         table: table.clone(),
         oid: first.parsed("oid")?,
         is_partitioned,
@@ -241,7 +241,7 @@ fn without_key(table: &TableName) -> Finding {
     )
 }
 
-fn judge_server(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
+fn validate_server(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
     if row.flag("is_standby")? {
         return Err(Finding::refusal(
             "snapshot_standby",
@@ -254,7 +254,7 @@ fn judge_server(table: &TableName, row: Record<'_>) -> Result<(), Finding> {
 }
 
 /// `denied`: the columns to read that the role may not.
-fn judge_access(
+fn validate_access(
     table: &TableName,
     row: Record<'_>,
     filter: &ColumnFilter,
@@ -296,7 +296,7 @@ fn unpublished_key(table: &TableName, column: &str) -> Finding {
     )
 }
 
-impl Layout {
+impl SnapshotLayout {
     /// Everything that a cursor depends on. A cursor from another order is of no use.
     pub fn order(&self) -> String {
         let column = |it: &KeyColumn| {

@@ -11,8 +11,8 @@
 //!
 //! A table without a key is read in the order of its file, and a row is its own key in step 3.
 //!
-//! [`catalog`] judges a table, [`sql`] writes the statements, [`window`] holds the changes that a
-//! chunk may not see, and [`queue`] holds the tables with their cursors.
+//! [`catalog`] validates a table, [`sql`] writes the statements, [`window`] holds the changes that
+//! a chunk may not see, and [`queue`] holds the tables with their cursors.
 
 pub(crate) mod catalog;
 pub(super) mod queue;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::catalog::Layout;
+use super::catalog::SnapshotLayout;
 use crate::config::{TableName, row_condition};
 use crate::ingest::source::BatchId;
 use crate::statefile::snapshots::{Cursor, MAX_REREADS, MAX_SNAPSHOTS, Snapshots, TableSnapshot};
@@ -70,7 +70,7 @@ impl Entry {
     }
 
     /// Adopts the table's key. Returns whether that has made the snapshot start over.
-    pub fn adopt(&mut self, layout: &Layout) -> bool {
+    pub fn adopt(&mut self, layout: &SnapshotLayout) -> bool {
         let (saved, key, order) = (&mut self.saved, layout.key_names(), layout.order());
         let is_same = (saved.oid, &saved.key, &saved.order) == (layout.oid, &key, &order);
         let starts_over = !is_same && !saved.key.is_empty();

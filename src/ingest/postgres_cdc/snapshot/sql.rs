@@ -1,7 +1,7 @@
 //! The statements that read a table. Names are quoted, and keys are bound as parameters.
 
 use super::PREFIX;
-use super::catalog::{KeyColumn, Layout};
+use super::catalog::{KeyColumn, SnapshotLayout};
 use crate::pg_wire::data_row::Values;
 use crate::pg_wire::money;
 use crate::pg_wire::query::{self, quote_identifier, quote_literal};
@@ -30,7 +30,7 @@ pub fn settings(is_sql_ascii: bool) -> String {
 pub const CONNECTION_CHECK: &str = "SET client_connection_check_interval = '250ms'";
 
 /// The table and its partitions.
-fn relations(layout: &Layout) -> String {
+fn relations(layout: &SnapshotLayout) -> String {
     let oid = format!("{}::pg_catalog.oid", layout.oid);
     format!("SELECT {oid} UNION SELECT relid FROM pg_catalog.pg_partition_tree({oid})")
 }
@@ -38,7 +38,7 @@ fn relations(layout: &Layout) -> String {
 /// The transactions that may have committed a change of the table without being visible yet, such
 /// as one that waits for a synchronous standby. They hold their locks until they are visible. One
 /// that is known to be idle has not committed. Also returns a snapshot and the estimated rows.
-pub fn writers(layout: &Layout) -> String {
+pub fn writers(layout: &SnapshotLayout) -> String {
     let relations = relations(layout);
     format!(
         "WITH l AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted) \
@@ -55,11 +55,11 @@ pub fn writers(layout: &Layout) -> String {
     )
 }
 
-fn qualified(layout: &Layout) -> String {
+fn qualified(layout: &SnapshotLayout) -> String {
     [&layout.table.schema, &layout.table.name].map(|it| quote_identifier(it)).join(".")
 }
 
-fn table_name(layout: &Layout) -> String {
+fn table_name(layout: &SnapshotLayout) -> String {
     format!("{}{}", if layout.is_partitioned { "" } else { "ONLY " }, qualified(layout))
 }
 
@@ -71,7 +71,7 @@ fn table_name(layout: &Layout) -> String {
 ///
 /// Without a condition, sorting is disabled: stale statistics could make each chunk sort the table.
 /// A table without a key is read in the order of its file, which an index would not keep.
-pub fn begin(layout: &Layout, describe: &str, has_condition: bool) -> String {
+pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> String {
     let (table, has_key) = (table_name(layout), layout.files.is_none());
     let (lock, is_current) = match layout.may_lock {
         true => (format!("LOCK TABLE {table} IN ACCESS SHARE MODE"), "true".to_owned()),
@@ -87,7 +87,7 @@ pub fn begin(layout: &Layout, describe: &str, has_condition: bool) -> String {
 }
 
 /// Compares the files and names in the snapshot with those of functions that see the latest ones.
-fn is_current(layout: &Layout) -> String {
+fn is_current(layout: &SnapshotLayout) -> String {
     let (relations, name) = (relations(layout), quote_literal(&qualified(layout)));
     format!(
         "pg_catalog.to_regclass({name})::pg_catalog.oid = {oid}::pg_catalog.oid \
@@ -119,7 +119,7 @@ pub enum Range<'a> {
 }
 
 /// The messages that read a chunk. Its columns are the key's, followed by the others.
-pub fn chunk(layout: &Layout, condition: Option<&str>, range: Range<'_>) -> Vec<u8> {
+pub fn chunk(layout: &SnapshotLayout, condition: Option<&str>, range: Range<'_>) -> Vec<u8> {
     let (sql, keys) = select(layout, condition, range);
     let values: Vec<Option<&[u8]>> = keys.into_iter().flat_map(Values::new).collect();
     // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
@@ -134,7 +134,7 @@ pub fn chunk(layout: &Layout, condition: Option<&str>, range: Range<'_>) -> Vec<
 
 /// The statement, and the keys whose values are its parameters.
 pub(super) fn select<'a>(
-    layout: &Layout,
+    layout: &SnapshotLayout,
     condition: Option<&str>,
     range: Range<'a>,
 ) -> (String, Vec<&'a [u8]>) {

@@ -2,7 +2,7 @@
 
 mod model;
 
-use super::catalog::{KeyColumn, Layout, LayoutColumn};
+use super::catalog::{KeyColumn, LayoutColumn, SnapshotLayout};
 use super::queue::Queue;
 use super::sql::{self, Range};
 use super::window::{Change, MAX_KEYS, Verdict, Window};
@@ -33,7 +33,7 @@ fn table(name: &str) -> TableName {
 }
 
 /// Table `t` with these key columns, each with the schema of its operators, and a column `v`.
-fn layout(key: &[(&str, &str)]) -> Layout {
+fn layout(key: &[(&str, &str)]) -> SnapshotLayout {
     let column = |name: &str| LayoutColumn {
         name: name.into(),
         type_oid: 25,
@@ -48,7 +48,7 @@ fn layout(key: &[(&str, &str)]) -> Layout {
         collation: None,
         operator_schema: (*schema).into(),
     };
-    Layout {
+    SnapshotLayout {
         table: table("t"),
         oid: 7,
         is_partitioned: false,
@@ -90,7 +90,8 @@ fn only_a_change_that_the_snapshot_does_not_see_removes_a_row() {
     for (id, xid) in [u32::MAX - 5, u32::MAX - 2, 1, 2, 9].into_iter().enumerate() {
         window.record(&change(xid, id, false));
     }
-    let sent = |window: &Window| [0, 1, 2, 3, 4].map(|id| window.judge(&key(id)) == Verdict::Send);
+    let sent =
+        |window: &Window| [0, 1, 2, 3, 4].map(|id| window.validate(&key(id)) == Verdict::Send);
     assert_eq!(sent(&window), [true, false, true, false, false]);
     window.set_visibility("4294967299:4294967299:".parse().unwrap());
     assert_eq!(sent(&window), [true, true, true, true, false]);
@@ -104,7 +105,7 @@ fn a_row_is_read_again_unless_a_change_had_all_its_values() {
     }
     window.record(&Change { old_key: key(5), ..change(7, 4, true) });
     let (skip, reread) = (Verdict::Skip, Verdict::Reread);
-    let verdicts = [1, 2, 3, 4, 5].map(|id| window.judge(&key(id)));
+    let verdicts = [1, 2, 3, 4, 5].map(|id| window.validate(&key(id)));
     assert_eq!(verdicts, [reread, skip, skip, reread, skip]);
     // The snapshot has no row 4, because it does not see the move.
     let mut rereads = [1, 2, 4, 7, 8].map(key).to_vec();

@@ -193,7 +193,7 @@ impl Window {
     /// chunk may not even have found a row under it. Returns whether any stays.
     pub fn settle(&self, rereads: &mut Vec<Vec<u8>>, count: usize, sent: &[Vec<u8>]) -> bool {
         let asked = rereads.drain(..count.min(rereads.len()));
-        let stays = |key: &Vec<u8>| self.judge(key) == Verdict::Reread && !sent.contains(key);
+        let stays = |key: &Vec<u8>| self.validate(key) == Verdict::Reread && !sent.contains(key);
         let again: Vec<Vec<u8>> = asked.filter(stays).collect();
         let is_repeated = !again.is_empty();
         rereads.extend(again);
@@ -202,7 +202,7 @@ impl Window {
 
     /// Judges a row that the latest snapshot has read.
     #[inline]
-    pub fn judge(&self, key: &[u8]) -> Verdict {
+    pub fn validate(&self, key: &[u8]) -> Verdict {
         if self.changed.is_empty() {
             return Verdict::Send;
         }

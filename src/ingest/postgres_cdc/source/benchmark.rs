@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::encoder::RowEncoder;
-use super::reader::{ReadError, Reader, Signal};
+use super::reader::{ReplicationReader, StreamReadError, StreamSignal};
 use crate::config::{CapturePlan, DeliveryPlan};
 use crate::fanout::Failure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
@@ -16,7 +16,7 @@ use crate::time::Millis;
 
 /// Takes replication messages and yields requests.
 pub struct RoutingBenchmark {
-    reader: Reader,
+    reader: ReplicationReader,
     encoder: RowEncoder,
     producer: Producer,
     rng: fastrand::Rng,
@@ -27,7 +27,7 @@ impl RoutingBenchmark {
     pub fn new(plan: &Arc<CapturePlan>) -> RoutingBenchmark {
         let mut producer = Producer::with_plan(DeliveryPlan::of(plan));
         producer.start(Millis(0));
-        let (reader, encoder) = (Reader::new(plan), RowEncoder::new(plan));
+        let (reader, encoder) = (ReplicationReader::new(plan), RowEncoder::new(plan));
         RoutingBenchmark { reader, encoder, producer, rng: fastrand::Rng::with_seed(1) }
     }
 
@@ -38,10 +38,12 @@ impl RoutingBenchmark {
         while messages.has_next() {
             let mut batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
             match self.reader.read(&mut batch, &mut self.encoder, &mut messages) {
-                Ok(Some(Signal::Spill(_))) => return Err("a transaction in pieces".to_owned()),
+                Ok(Some(StreamSignal::Spill(_))) => {
+                    return Err("a transaction in pieces".to_owned());
+                }
                 Ok(_) => {}
-                Err(ReadError::Stream(error)) => return Err(error.to_string()),
-                Err(ReadError::Row(Retry(_, why) | Fatal(_, why) | BadMessage(_, why))) => {
+                Err(StreamReadError::Stream(error)) => return Err(error.to_string()),
+                Err(StreamReadError::Row(Retry(_, why) | Fatal(_, why) | BadMessage(_, why))) => {
                     return Err(why);
                 }
             }

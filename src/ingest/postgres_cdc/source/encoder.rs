@@ -7,14 +7,14 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 
 use super::moved::{MovedRow, ORDINAL_FLAG};
-use crate::batch::{Custody, KnownTable};
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::{BatchWriter, Message};
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres::columns::labels::Labels;
+use crate::ingest::postgres::columns::labels::ColumnLabels;
 use crate::ingest::postgres::envelope::{
     Debezium, Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
 };
@@ -33,57 +33,62 @@ use crate::statefile::guarded::GuardedTable;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 
-/// Cached routes (I5). Beyond this number the cache is emptied.
+/// The most routes that are cached (I5). The cache is emptied when it reaches this size.
 const MAX_ROUTES: usize = 65_536;
 
-/// Appends rows to a batch.
+/// Routes captured rows and appends them to a batch as messages.
 pub(super) struct RowEncoder {
-    renderer: Renderer,
+    renderer: RowRenderer,
     routes: HashMap<u32, Arc<BoundRoute>>,
     pub rules: Arc<ColumnRules>,
-    /// `None` if `rules` is empty.
+    /// Removes excluded columns and adds headers from columns. It is `None` if there are no column
+    /// rules.
     selector: Option<Box<ColumnSelector>>,
-    /// The version and route of the last row's relation. With a `selector` it stays `None`.
-    current: Option<(u32, Arc<BoundRoute>)>,
-    /// UPDATE or DELETE is captured.
-    needs_identity: bool,
+    /// The relation version of the previous row and its route, which saves a lookup for the next
+    /// row. It stays `None` if there is a `selector`.
+    current_route: Option<(u32, Arc<BoundRoute>)>,
+    /// Whether UPDATE or DELETE is captured, so that tables need a replica identity.
+    needs_replica_identity: bool,
     partitions_by_identity: bool,
     has_oids: bool,
     schema_routes: SchemaRoutes,
-    /// An UPDATE that moves its row is preceded by a DELETE at the old place.
-    pub deletes_old: bool,
-    /// A route was bound since this flag was cleared.
+    /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
+    /// the old one (`on_row_moved`).
+    pub deletes_moved_rows: bool,
+    /// Whether a route was computed since the routing columns were last copied into the checkpoint.
     pub has_new_routes: bool,
-    /// Tables that had rows since this list was drained, if the decoder reports their OIDs.
+    /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
+    /// the decoder reports table OIDs.
     pub new_tables: Vec<KnownTable>,
-    /// The rows of the transaction with this final LSN are skipped, because it is abandoned.
-    pub skipped: Option<Lsn>,
-    /// The transaction and number of the last row that was appended.
-    pub last: Option<(TxHead, u64)>,
-    /// Rows whose `payload_column` gave no payload.
+    /// The final LSN of a transaction that an operator has abandoned. Its remaining rows are
+    /// skipped.
+    pub abandoned_transaction: Option<Lsn>,
+    /// The transaction and the ordinal of the last row that was appended.
+    pub last_row: Option<(TxHead, u64)>,
+    /// The number of rows that yielded no message, because their `payload_column` had no value.
     pub without_payload: u64,
-    warned: HashSet<(NoPayload, Op)>,
+    warned_causes: HashSet<(NoPayload, Op)>,
 }
 
-/// The state that writing one message needs.
-struct Renderer {
+/// Writes the payload, the headers and the id of a row's message.
+struct RowRenderer {
     envelope: Envelope,
     ids: RowIds,
     odd_values: u64,
     has_held_row: bool,
 }
 
-impl Renderer {
-    fn new(options: EnvelopeOptions) -> Renderer {
+impl RowRenderer {
+    fn new(options: EnvelopeOptions) -> RowRenderer {
         let ids = RowIds::new(0, Timelines::only(0));
-        Renderer { envelope: Envelope::new(options), ids, odd_values: 0, has_held_row: false }
+        RowRenderer { envelope: Envelope::new(options), ids, odd_values: 0, has_held_row: false }
     }
 }
 
 impl RowEncoder {
     pub fn new(plan: &CapturePlan) -> RowEncoder {
         RowEncoder {
-            renderer: Renderer::new(EnvelopeOptions {
+            renderer: RowRenderer::new(EnvelopeOptions {
                 form: plan.envelope.clone(),
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
@@ -91,18 +96,18 @@ impl RowEncoder {
             routes: HashMap::new(),
             rules: Arc::default(),
             selector: None,
-            current: None,
-            needs_identity: plan.operations.update || plan.operations.delete,
+            current_route: None,
+            needs_replica_identity: plan.operations.update || plan.operations.delete,
             partitions_by_identity: plan.routing.partition_by == PartitionBy::Identity,
             has_oids: plan.decoder == Decoder::PgOutput,
             schema_routes: SchemaRoutes::new(plan),
-            deletes_old: false,
+            deletes_moved_rows: false,
             has_new_routes: false,
             new_tables: Vec::new(),
-            skipped: None,
-            last: None,
+            abandoned_transaction: None,
+            last_row: None,
             without_payload: 0,
-            warned: HashSet::new(),
+            warned_causes: HashSet::new(),
         }
     }
 
@@ -114,7 +119,7 @@ impl RowEncoder {
         self.renderer.envelope.debezium.as_deref_mut()
     }
 
-    /// The id of a message that is no row.
+    /// The message id for a logical message, derived like that of a row.
     pub fn id(&mut self, lsn: Lsn, ordinal: u64) -> u128 {
         self.renderer.ids.id(lsn, ordinal)
     }
@@ -133,21 +138,24 @@ impl RowEncoder {
         self.rules = rules;
     }
 
-    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether
+    /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
     /// [`RowEncoder::guarded`] has changed.
     pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         let Some(selector) = &mut self.selector else { return false };
-        // A route has the positions of the columns that are sent.
+        // Cached routes refer to positions among the columns that are sent, and those may have
+        // changed.
         self.routes.clear();
         selector.learn(tables, as_of, acked)
     }
 
-    /// What is saved of the tables with a list of columns.
+    /// The column information to save for the tables that have `include_columns` or
+    /// `exclude_columns`.
     pub fn guarded(&self) -> Vec<GuardedTable> {
         self.selector.as_ref().map(|selector| selector.guarded()).unwrap_or_default()
     }
 
-    /// Values that were sent as the server's text, because they lack the form of their type.
+    /// The number of values that were sent as the server's text, because they did not have the
+    /// format of their type.
     pub fn odd_values(&self) -> u64 {
         self.renderer.odd_values
     }
@@ -161,60 +169,65 @@ impl RowEncoder {
         std::mem::take(&mut self.renderer.has_held_row)
     }
 
-    /// Appends a row. `unread`: the size of a row that was too large to read, which is refused.
+    /// Appends a row to the batch. If `oversized_bytes` is given, it is the size of a row that was
+    /// too large to read, and the row is refused.
     #[inline(always)]
     pub fn append(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
-        unread: Option<u32>,
+        oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
-        if self.skipped == Some(row.tx.final_lsn) {
+        if self.abandoned_transaction == Some(row.tx.final_lsn) {
             return Ok(());
         }
-        if self.current.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
+        if self.current_route.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
             if self.selector.is_some() {
-                // Returning its result would make every other row store and load one too.
-                self.append_selected(batch, row, unread)?;
+                // The `?` and the separate `Ok` are deliberate. Returning the result directly would
+                // make the fast path pass its result through memory too.
+                self.append_selected(batch, row, oversized_bytes)?;
                 return Ok(());
             }
             self.switch_to(batch, row)?;
         }
-        let Some((_, route)) = &self.current else { return Ok(()) };
+        let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
-        if let Some(size) = unread {
+        if let Some(size) = oversized_bytes {
             batch.refuse(route, message, size as usize);
         } else if let Err(declined) = batch.append(route, message) {
             self.handle_declined(batch, row, declined)?;
         }
-        // A row that stops the source is not recorded here, so it is read again.
-        self.last = Some((row.tx, row.ordinal));
+        // This is reached only on success. A row that stops the source is not recorded, and so is
+        // read again.
+        self.last_row = Some((row.tx, row.ordinal));
         Ok(())
     }
 
-    /// Appends a row of a source with rules for columns.
+    /// Appends a row of a source that has column rules, such as `exclude_columns` or
+    /// `header_columns`.
     #[cold]
     #[inline(never)]
     fn append_selected(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
-        unread: Option<u32>,
+        oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
         self.with_selection(batch, row, |encoder, batch, row, labels| {
             let route = encoder.route_of(batch, row)?;
             let message = labels.attach(row, RowMessage::new(row, &mut encoder.renderer));
-            if let Some(size) = unread {
+            if let Some(size) = oversized_bytes {
                 batch.refuse(&route, message, size as usize);
             } else if let Err(declined) = batch.append(&route, message) {
                 encoder.handle_declined(batch, row, declined)?;
             }
-            encoder.last = Some((row.tx, row.ordinal));
+            encoder.last_row = Some((row.tx, row.ordinal));
             Ok(())
         })
     }
 
-    /// Calls `then` with the columns of `row` that are sent.
+    /// Calls `then` with a copy of `row` that lacks the excluded columns, and with the row's header
+    /// and id columns.
     fn with_selection(
         &mut self,
         batch: &mut BatchWriter<'_>,
@@ -223,11 +236,11 @@ impl RowEncoder {
             &mut Self,
             &mut BatchWriter<'_>,
             &Row<'_, '_>,
-            &Labels,
+            &ColumnLabels,
         ) -> Result<(), SourceError>,
     ) -> Result<(), SourceError> {
         let Some(mut selector) = self.selector.take() else {
-            return then(self, batch, row, &Labels::default());
+            return then(self, batch, row, &ColumnLabels::default());
         };
         let result = selector.select(row).and_then(|(row, labels)| {
             let result = then(self, batch, &row, labels);
@@ -239,15 +252,15 @@ impl RowEncoder {
         result
     }
 
-    /// Appends a DELETE at the old place of a row that `update` moves. It precedes the UPDATE, so
-    /// that the row remains if both reach the same partition.
+    /// If `update` moves its row to another destination or key, appends a DELETE for the old one.
+    /// The DELETE comes first, so that the row survives if both messages reach the same partition.
     #[inline(never)]
     pub fn delete_old(
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        if update.old.is_none() || self.skipped == Some(update.tx.final_lsn) {
+        if update.old.is_none() || self.abandoned_transaction == Some(update.tx.final_lsn) {
             return Ok(());
         }
         self.with_selection(batch, update, RowEncoder::append_moved)
@@ -257,18 +270,20 @@ impl RowEncoder {
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
-        labels: &Labels,
+        labels: &ColumnLabels,
     ) -> Result<(), SourceError> {
         let route = &self.route_of(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
-        // `bind` has warned of a replica identity that lacks a routing column.
+        // Without the old routing values, the old destination is unknown. `bind` has already warned
+        // about such a replica identity.
         let is_known = route.columns_read().all(|(index, _)| row.column(index).is_some());
         if !is_known || !batch.has_left(route, &row, update) {
             return Ok(());
         }
         let message = MovedRow(RowMessage::new(&row, &mut self.renderer));
         if let Err(declined) = batch.append(route, labels.attach(&row, message)) {
-            // An old value in the wrong form was never sent, and must not block its correction.
+            // Ignore an old value that does not fit `payload_format`. It was never sent, and must
+            // not block the UPDATE that corrects it.
             self.handle_declined(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
         }
         Ok(())
@@ -279,7 +294,7 @@ impl RowEncoder {
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        self.current = Some((row.relation.version, self.route_of(batch, row)?));
+        self.current_route = Some((row.relation.version, self.route_of(batch, row)?));
         Ok(())
     }
 
@@ -294,21 +309,22 @@ impl RowEncoder {
         }
     }
 
-    /// Appends an UPDATE that changes the primary key as Debezium does: a DELETE, with the id that
-    /// it would have for a moved row, and an INSERT.
+    /// Appends an UPDATE of the primary key as a DELETE and an INSERT, as Debezium does. The DELETE
+    /// gets the same id as that of a moved row.
     #[inline(never)]
     pub fn replace_key(
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        let (last, ordinal) = (self.last, update.ordinal | ORDINAL_FLAG);
+        let (last, ordinal) = (self.last_row, update.ordinal | ORDINAL_FLAG);
         self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
-        self.last = last;
+        self.last_row = last;
         self.append(batch, &Row { op: Op::Insert, ..*update }, None)
     }
 
-    /// Computes the route of a relation version, whose first row was committed at `lsn`.
+    /// Computes and caches the route for a version of a table, and warns if its replica identity is
+    /// unsuitable. `lsn` is the commit of the version's first row.
     #[cold]
     fn bind(
         &mut self,
@@ -323,13 +339,12 @@ impl RowEncoder {
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let (schema, name) = relation.configured();
         self.schema_routes.prepare(batch.producer(), relation);
-        let route = batch
-            .bind((schema, name), &columns)
-            .map_err(|error| unroutable(schema, name, &error))?;
+        let route =
+            batch.bind(schema, name, &columns).map_err(|error| unroutable(schema, name, &error))?;
         let conversion = |index: usize| naming::conversion(relation.columns[index].base_oid);
         let route = Arc::new(route.with_conversions(conversion));
         let is_unknown = |index: usize| relation.identity != b'f' && !relation.columns[index].key;
-        if self.deletes_old
+        if self.deletes_moved_rows
             && let Some((_, column)) = route.columns_read().find(|(index, _)| is_unknown(*index))
         {
             batch.producer().tell(format!(
@@ -339,13 +354,13 @@ impl RowEncoder {
             ));
         }
         if self.has_oids {
-            let (schema, name, custody) = (schema.into(), name.into(), Custody::Captured);
+            let (schema, name, custody) = (schema.into(), name.into(), CaptureStatus::Captured);
             let table = KnownTable { oid: relation.oid, schema, name, since: lsn.0, custody };
             self.new_tables.push(table);
         }
         self.routes.insert(relation.version, route.clone());
         self.has_new_routes = true;
-        if !relation.can_identify() && self.needs_identity {
+        if !relation.can_identify() && self.needs_replica_identity {
             batch.producer().tell(format!(
                 "replica_identity: {} has no primary key or replica identity any more: its UPDATE \
                  and DELETE fail in the application or do not identify the row; give it a key, or \
@@ -365,7 +380,8 @@ impl RowEncoder {
         Ok(route)
     }
 
-    /// Counts a row without a payload, with one warning for each cause and operation.
+    /// Handles a row for which the envelope wrote no payload. A missing value is counted, with one
+    /// warning for each cause and operation. An invalid value stops the source.
     #[cold]
     fn handle_declined(
         &mut self,
@@ -376,7 +392,8 @@ impl RowEncoder {
         let why = declined
             .map_err(|error| SourceError::BadMessage(reason::PAYLOAD_COLUMN, error.to_string()))?;
         self.without_payload += 1;
-        // An outbox deletes its rows, and that is no event.
+        // Deleting rows from an outbox table is normal, so a DELETE without a payload does not
+        // count as dropped.
         if why != NoPayload::NoRow {
             let cause = || format!("{} has no message, since {why}", describe(row));
             batch.producer().outcomes.record(
@@ -385,7 +402,7 @@ impl RowEncoder {
                 cause,
             );
         }
-        if self.warned.insert((why, row.op)) {
+        if self.warned_causes.insert((why, row.op)) {
             batch.producer().tell(format!(
                 "without_payload: {} has no message, since {why}; further ones are only counted",
                 describe(row)
@@ -406,37 +423,45 @@ fn describe(row: &Row<'_, '_>) -> String {
     format!("row {number} ({op} in {table}) of transaction {xid}, committed at {final_lsn}")
 }
 
-/// A row as a message.
+/// Presents a captured row to the batch writer as a message.
 pub(super) struct RowMessage<'r, 's, 'a> {
     row: &'r Row<'s, 'a>,
-    renderer: &'r mut Renderer,
-    /// The payload has been written, which has also prepared the headers.
+    renderer: &'r mut RowRenderer,
+    /// Whether the payload has been written. Writing it also prepares the headers, which then only
+    /// need to be copied.
     is_rendered: bool,
 }
 
 impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
     #[inline(always)]
-    fn new(row: &'r Row<'s, 'a>, renderer: &'r mut Renderer) -> Self {
+    fn new(row: &'r Row<'s, 'a>, renderer: &'r mut RowRenderer) -> Self {
         RowMessage { row, renderer, is_rendered: false }
     }
 
-    /// The id and origin time, with `flag` set in the row's number.
+    /// The message id and the origin time. `flag` is set in the row's ordinal first, which gives a
+    /// second message for the same row its own id.
     #[inline(always)]
     pub fn identity_with(&mut self, flag: u64) -> (u128, u64) {
         let id = self.renderer.ids.id(self.row.tx.final_lsn, self.row.ordinal | flag);
         (id, u64::try_from(self.row.tx.commit_time_us).unwrap_or(0))
     }
 
-    /// A server that was restored from a copy of its disk writes other commits at the same LSNs.
+    /// The position by which `exactly_once` recognizes the message. It includes the commit time,
+    /// because a server that was restored from a copy of its disk writes different commits at the
+    /// same LSNs.
     #[inline(always)]
-    pub fn position_with(&mut self, flag: u64) -> Position {
+    pub fn position_with(&mut self, flag: u64) -> MessagePosition {
         let (id, time_us) = self.identity_with(flag);
         let hash = id ^ (u128::from(time_us) << 1);
-        if self.row.is_of_snapshot() { Position::unstable(hash) } else { Position::stable(hash) }
+        if self.row.is_of_snapshot() {
+            MessagePosition::unstable(hash)
+        } else {
+            MessagePosition::stable(hash)
+        }
     }
 }
 
-impl Message for RowMessage<'_, '_, '_> {
+impl SourceMessage for RowMessage<'_, '_, '_> {
     /// Why the row has no payload, or the error that stops the source.
     type Error = Result<NoPayload, EnvelopeError>;
 
@@ -446,7 +471,7 @@ impl Message for RowMessage<'_, '_, '_> {
     }
 
     #[inline(always)]
-    fn position(&mut self) -> Position {
+    fn position(&mut self) -> MessagePosition {
         self.position_with(0)
     }
 
@@ -500,7 +525,7 @@ impl Columns for RowMessage<'_, '_, '_> {
         self.row.text(index)
     }
 
-    /// Reads both in one pass over the row if both are text, which is the usual case.
+    /// Reads both columns in one pass over the row if both are text, which is the usual case.
     #[inline(always)]
     fn two_texts(&self, indexes: [Option<usize>; 2]) -> [Option<&[u8]>; 2] {
         if let ([Some(one), Some(other)], Some(new)) = (indexes, self.row.new) {
@@ -536,7 +561,7 @@ mod tests {
         relations.define(7, "public", "t", b'f', drafts.into_iter()).unwrap();
         let form = crate::config::EnvelopePlan::Record;
         let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
-        let (mut renderer, relation) = (Renderer::new(options), relations.get(7).unwrap());
+        let (mut renderer, relation) = (RowRenderer::new(options), relations.get(7).unwrap());
         let [first, replayed, other] = [3, 3, 4].map(|commit_time_us| {
             let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us };
             let row = Row { relation, op: Op::Insert, new: None, old: None, tx, ordinal: 0 };
@@ -561,7 +586,7 @@ mod tests {
         let (new, old) = (tuple(&new), tuple(&[Column::Text(b"before"); 5]));
         let form = crate::config::EnvelopePlan::Record;
         let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
-        let mut renderer = Renderer::new(options);
+        let mut renderer = RowRenderer::new(options);
         let old = Some((OldKind::Full, old.tuple()));
         for (new, old) in [(Some(new.tuple()), None), (Some(new.tuple()), old), (None, old)] {
             let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };

@@ -20,18 +20,21 @@ fn unreadable_transaction(finding: &Finding) -> SourceError {
     SourceError::BadMessage(reason, detail)
 }
 
-/// Errors of the replication stream. One that recurs at the same position stops the source.
+/// Classifies the errors of the replication stream. An error that keeps recurring at the same
+/// position stops the source.
 #[derive(Default)]
 pub(super) struct StreamErrors {
     poison: Poison,
-    /// A type had no binary form, so later streams request text values.
+    /// Whether a column's type had no binary format, so that later streams must request text
+    /// values.
     pub needs_text: bool,
-    /// Columns are excluded, so no error may quote a line.
+    /// Whether columns are excluded. Errors must then not quote a test_decoding line, which could
+    /// contain their values.
     pub hides_values: bool,
 }
 
 impl StreamErrors {
-    /// The server has refused START_REPLICATION, or has ended the stream with an error.
+    /// Classifies the error with which the server refused START_REPLICATION or ended the stream.
     pub fn of_server(
         &mut self,
         slot: &str,
@@ -51,7 +54,7 @@ impl StreamErrors {
         }
     }
 
-    /// A message of the stream cannot be decoded or accepted.
+    /// Classifies a message of the stream that cannot be decoded or accepted.
     pub fn of_message(&mut self, error: &StreamError, at: Lsn, skip: SkipTarget) -> SourceError {
         let detail = match self.hides_values {
             true => redact::stream_error(error.clone()).to_string(),

@@ -1,45 +1,46 @@
-//! Delivers the messages of `pg_logical_emit_message` whose prefixes are listed.
+//! Delivers the messages of `pg_logical_emit_message` whose prefixes are in `message_prefixes`.
 
 use std::convert::Infallible;
 
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::encoder::RowEncoder;
-use super::reader::{ReadError, Signal};
+use super::reader::{StreamReadError, StreamSignal};
 use crate::batch::TopicName;
 use crate::fanout::route::{BoundRoute, Columns};
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::{BatchWriter, Message};
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::postgres::envelope::KIND_UINT64;
 use crate::ingest::postgres::row::TxHead;
-use crate::ingest::postgres_cdc::stream::{POSTGRES_EPOCH_US, Place};
+use crate::ingest::postgres_cdc::stream::{LogicalPlace, POSTGRES_EPOCH_US};
 use crate::ingest::postgres_cdc::{Stream, StreamError};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::LogicalHead;
 use crate::pg_wire::replication::{self, Replication};
 use crate::status::outcomes::MessageOutcome;
 
-/// Stands for the row number in a message's id. No transaction has so many rows.
+/// The ordinal from which a logical message's id is derived. No transaction has so many rows, so
+/// the id differs from that of every row.
 const ORDINAL: u64 = 1 << 62;
 
-struct Prefix {
+struct PrefixRoute {
     name: String,
-    /// `None`: the route transform decides.
+    /// The destination from `by_prefix`, or `None` if the `route` transform decides.
     to: Option<TopicName>,
     route: Option<BoundRoute>,
     has_warned: bool,
 }
 
-/// The listed prefixes, with their routes.
+/// The prefixes in `message_prefixes`, with their routes.
 pub(super) struct LogicalMessages {
-    /// Sorted by name.
-    prefixes: Vec<Prefix>,
+    /// The prefixes, sorted by name for a binary search.
+    prefixes: Vec<PrefixRoute>,
 }
 
-/// A message with a listed prefix.
-pub(super) struct Listed<'a> {
+/// A logical message whose prefix is in `message_prefixes`.
+pub(super) struct ListedMessage<'a> {
     index: usize,
     head: LogicalHead<'a>,
     sent_at: i64,
@@ -47,65 +48,78 @@ pub(super) struct Listed<'a> {
 
 impl LogicalMessages {
     pub fn new(names: &[String], by_prefix: &[(String, TopicName)]) -> LogicalMessages {
-        let prefix = |name: &String| Prefix {
+        let prefix = |name: &String| PrefixRoute {
             name: name.clone(),
             to: by_prefix.iter().find(|(other, _)| other == name).map(|(_, to)| to.clone()),
             route: None,
             has_warned: false,
         };
-        let mut prefixes: Vec<Prefix> = names.iter().map(prefix).collect();
+        let mut prefixes: Vec<PrefixRoute> = names.iter().map(prefix).collect();
         prefixes.sort_by(|one, other| one.name.cmp(&other.name));
         LogicalMessages { prefixes }
     }
 
-    /// Adds the prefixes, if there are any, to the hash under which a position is counted.
+    /// Mixes the prefixes into the configuration hash. A position inside a transaction counts the
+    /// delivered logical messages, so it is valid only with the same prefixes.
     pub fn config_hash(&self, hash: u64) -> u64 {
-        let add = |hash, it: &Prefix| XxHash3_64::oneshot_with_seed(hash, it.name.as_bytes());
+        let add = |hash, prefix: &PrefixRoute| {
+            XxHash3_64::oneshot_with_seed(hash, prefix.name.as_bytes())
+        };
         self.prefixes.iter().fold(hash, add)
     }
 
-    /// Recognizes a listed message in the body of a CopyData message, or in its head.
-    pub fn find<'a>(&self, body: &'a [u8]) -> Option<Listed<'a>> {
+    /// Returns the logical message in a CopyData body, if its prefix is configured. The body may be
+    /// only the start of an oversized message.
+    pub fn find<'a>(&self, body: &'a [u8]) -> Option<ListedMessage<'a>> {
         let Ok(Replication::Data { sent_at, data, .. }) = replication::parse(body) else {
             return None;
         };
         let head = LogicalHead::read(data)?;
-        let index = self.prefixes.binary_search_by(|it| it.name.as_bytes().cmp(head.prefix));
-        Some(Listed { index: index.ok()?, head, sent_at })
+        let index =
+            self.prefixes.binary_search_by(|prefix| prefix.name.as_bytes().cmp(head.prefix));
+        Some(ListedMessage { index: index.ok()?, head, sent_at })
     }
 
-    /// Appends a message. `unread`: the size of one that was too large to read, which is refused.
+    /// Appends a logical message to the batch. If `oversized_bytes` is given, it is the size of a
+    /// message that was too large to read, and the message is refused.
     pub fn append(
         &mut self,
         batch: &mut BatchWriter<'_>,
-        (stream, encoder): (&mut Stream, &mut RowEncoder),
-        Listed { index, head, sent_at }: Listed<'_>,
-        unread: Option<u32>,
-    ) -> Result<Option<Signal>, ReadError> {
+        stream: &mut Stream,
+        encoder: &mut RowEncoder,
+        ListedMessage { index, head, sent_at }: ListedMessage<'_>,
+        oversized_bytes: Option<u32>,
+    ) -> Result<Option<StreamSignal>, StreamReadError> {
         let lsn = head.lsn;
-        let content = if unread.is_some() { Ok(&[][..]) } else { head.content() };
+        let content = if oversized_bytes.is_some() { Ok(&[][..]) } else { head.content() };
         let content = content
-            .map_err(|error| ReadError::Stream(StreamError::Decode { start: lsn, error }))?;
-        let (tx, last) = match stream.place(&head).map_err(ReadError::Stream)? {
+            .map_err(|error| StreamReadError::Stream(StreamError::Decode { start: lsn, error }))?;
+        let (tx, last) = match stream.place(&head).map_err(StreamReadError::Stream)? {
             None => return Ok(None),
-            Some(Place::After(tx, _)) if encoder.skipped == Some(tx.final_lsn) => return Ok(None),
-            Some(Place::After(tx, row)) => (Some(tx), Some((tx, row))),
-            Some(Place::Alone) => (None, None),
+            Some(LogicalPlace::After(tx, _))
+                if encoder.abandoned_transaction == Some(tx.final_lsn) =>
+            {
+                return Ok(None);
+            }
+            Some(LogicalPlace::After(tx, row)) => (Some(tx), Some((tx, row))),
+            Some(LogicalPlace::Alone) => (None, None),
         };
-        // A record may end where its timeline does, so its last byte stands for it.
+        // Identify the message by the last byte of its WAL record, because the record's end may
+        // already belong to the next timeline.
         let inside = Lsn(lsn.0.saturating_sub(1));
         let time_us = tx.map_or(sent_at.saturating_add(POSTGRES_EPOCH_US), |tx| tx.commit_time_us);
-        let Prefix { name, to, route, has_warned } = &mut self.prefixes[index];
+        let PrefixRoute { name, to, route, has_warned } = &mut self.prefixes[index];
         let route = route.get_or_insert_with(|| match to {
             Some(to) => batch.bind_own(to, None),
             None => batch.bind_fixed(),
         });
         let event =
-            encoder.debezium().map(|it| it.message((name.as_str(), content), lsn, tx, time_us));
+            encoder.debezium().map(|debezium| debezium.message(name, content, lsn, tx, time_us));
         let payload = event.as_deref().unwrap_or(content);
         let id = encoder.id(inside, ORDINAL);
-        let message = Emitted { prefix: name, content, payload, lsn, tx, id, time_us, encoder };
-        match unread {
+        let message =
+            EmittedMessage { prefix: name, content, payload, lsn, tx, id, time_us, encoder };
+        match oversized_bytes {
             Some(size) => batch.refuse(route, message, size as usize),
             None if payload.is_empty() => {
                 let cause = || format!("{} is empty", message.describe());
@@ -128,15 +142,19 @@ impl LogicalMessages {
             }
         }
         if last.is_none() {
-            return Ok(Some(Signal::Commit { final_lsn: inside, end_lsn: lsn, has_rows: true }));
+            return Ok(Some(StreamSignal::Commit {
+                final_lsn: inside,
+                end_lsn: lsn,
+                has_rows: true,
+            }));
         }
-        encoder.last = last;
-        Ok(unread.map(|_| Signal::Oversized))
+        encoder.last_row = last;
+        Ok(oversized_bytes.map(|_| StreamSignal::Oversized))
     }
 }
 
-/// A logical message as a message for Iggy.
-struct Emitted<'a> {
+/// Presents a logical message to the batch writer.
+struct EmittedMessage<'a> {
     prefix: &'a str,
     content: &'a [u8],
     payload: &'a [u8],
@@ -147,16 +165,17 @@ struct Emitted<'a> {
     encoder: &'a mut RowEncoder,
 }
 
-impl Message for Emitted<'_> {
+impl SourceMessage for EmittedMessage<'_> {
     type Error = Infallible;
 
     fn identity(&mut self) -> (u128, u64) {
         (self.id, u64::try_from(self.time_us).unwrap_or(0))
     }
 
-    /// A server that was restored from a copy of its disk writes other messages at the same LSNs.
-    fn position(&mut self) -> Position {
-        Position::stable(self.id ^ XxHash3_128::oneshot(self.content))
+    /// The position includes a hash of the content, because a server that was restored from a copy
+    /// of its disk writes different messages at the same LSNs.
+    fn position(&mut self) -> MessagePosition {
+        MessagePosition::stable(self.id ^ XxHash3_128::oneshot(self.content))
     }
 
     fn payload(&self) -> Option<&[u8]> {
@@ -195,7 +214,7 @@ impl Message for Emitted<'_> {
     }
 }
 
-impl Columns for Emitted<'_> {
+impl Columns for EmittedMessage<'_> {
     fn text(&self, _: usize) -> Option<&[u8]> {
         None
     }

@@ -18,7 +18,6 @@ mod replication;
 mod sessions;
 mod slot;
 mod snapshots;
-mod status;
 #[cfg(test)]
 mod tests;
 
@@ -28,12 +27,12 @@ use self::encoder::RowEncoder;
 use self::errors::StreamErrors;
 use self::logical::LogicalMessages;
 use self::names::NameCheck;
-use self::progress::Progress;
-use self::reader::{ReadError, Reader};
-use self::replication::Replication;
-use self::sessions::{Query, Sessions};
-use self::slot::Slot;
-use self::snapshots::Snapshots;
+use self::progress::WalProgress;
+use self::reader::{ReplicationReader, StreamReadError};
+use self::replication::CaptureStream;
+use self::sessions::{CaptureQuery, CaptureSessions};
+use self::slot::SavedSlot;
+use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
 use super::setup::{RowMoves, Session, Step, Watch, failover, of_notice};
@@ -59,15 +58,16 @@ use crate::statefile::routed::Checkpoint;
 use crate::statefile::snapshots::Snapshots as SavedSnapshots;
 use crate::status::advice::AdviceNames;
 use crate::status::reason;
+use crate::status::slot::SlotStatus;
 use crate::status::snapshots::SnapshotRequest;
 use crate::time::Millis;
 
-type Outcome = Result<(), SourceError>;
-type Answer = Result<Vec<Rows>, ServerError>;
-/// When to call which method of a set-up, if no answer comes first.
+type CaptureResult = Result<(), SourceError>;
+type QueryResult = Result<Vec<Rows>, ServerError>;
+/// A deadline during set-up, with the method of [`Setup`] to call if no answer arrives before it.
 type SetupTimer = (Millis, fn(&mut Setup) -> Step);
 
-enum Phase {
+enum CapturePhase {
     Stopped,
     Dialling,
     SettingUp {
@@ -76,64 +76,66 @@ enum Phase {
         from: Lsn,
         timer: Option<SetupTimer>,
     },
-    /// The result of set-up is saved before anything is read.
+    /// Set-up has finished. Its result is being saved, which must happen before anything is read.
     Saving,
-    /// START_REPLICATION is outstanding.
+    /// START_REPLICATION has been sent, and the server has not answered yet.
     Starting,
     Streaming,
-    /// Nothing is read, and status updates continue.
+    /// The daemon is stopping. No more changes are read, but status updates are still sent.
     Draining,
 }
 
 /// Captures the changes of one database.
 pub(crate) struct PostgresCdc {
     plan: Arc<CapturePlan>,
-    moves: Option<RowMoves>,
-    phase: Phase,
-    inner: Replication,
+    row_moves: Option<RowMoves>,
+    phase: CapturePhase,
+    capture: CaptureStream,
     /// The result of the last set-up.
     setup: Option<SetupDone>,
     domains: Vec<Domain>,
-    /// The findings of the last set-up, which a reconnect does not log again.
-    logged: Vec<Finding>,
+    /// The findings that the last set-up logged, so that a reconnect does not log them again.
+    logged_findings: Vec<Finding>,
     names: NameCheck,
 }
 
 impl PostgresCdc {
-    /// `accept_gap`: continue after changes that the server no longer has, and record the gap.
+    /// Creates a stopped source. With `accept_gap`, it continues even if the server no longer has
+    /// some changes, and records them as a gap.
     pub fn new(
         id: FeedId,
         plan: Arc<CapturePlan>,
         saved: Option<CaptureState>,
         accept_gap: bool,
     ) -> PostgresCdc {
-        let mut inner = Replication {
-            sessions: Sessions::new(id, plan.clone()),
-            slot: Slot::new(plan.clone(), saved, accept_gap),
-            progress: Progress::default(),
-            reader: Reader::new(&plan),
+        let mut capture = CaptureStream {
+            sessions: CaptureSessions::new(id, plan.clone()),
+            slot: SavedSlot::new(plan.clone(), saved, accept_gap),
+            progress: WalProgress::default(),
+            reader: ReplicationReader::new(&plan),
             encoder: RowEncoder::new(&plan),
             errors: StreamErrors::default(),
-            snapshots: Snapshots::new(id, plan.clone()),
+            snapshots: TableSnapshots::new(id, plan.clone()),
             shapes: Default::default(),
             must_seal: false,
         };
-        inner.progress.rewind(inner.slot.position());
-        let (moves, setup, domains, logged, names) = Default::default();
-        let phase = Phase::Stopped;
-        PostgresCdc { plan, moves, phase, inner, setup, domains, logged, names }
+        capture.progress.rewind(capture.slot.position());
+        let (row_moves, setup, domains, logged_findings, names) = Default::default();
+        let phase = CapturePhase::Stopped;
+        PostgresCdc { plan, row_moves, phase, capture, setup, domains, logged_findings, names }
     }
 
     /// Applies `on_row_moved`.
-    pub fn with_moves(mut self, moves: RowMoves) -> PostgresCdc {
+    pub fn with_moves(mut self, row_moves: RowMoves) -> PostgresCdc {
         let captured = self.plan.operations;
-        self.inner.encoder.deletes_old = moves.deletes_old() && captured.update && captured.delete;
-        PostgresCdc { moves: Some(moves), ..self }
+        self.capture.encoder.deletes_moved_rows =
+            row_moves.deletes_old() && captured.update && captured.delete;
+        PostgresCdc { row_moves: Some(row_moves), ..self }
     }
 
     /// Applies `envelope` and `message_prefixes`.
     pub fn use_formats(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
-        let Replication { reader, encoder, .. } = &mut self.inner;
+        let CaptureStream { reader, encoder, .. } = &mut self.capture;
         match delivery.dialect {
             Dialect::Own => {}
             Dialect::Iggy => encoder.use_iggy_envelope(),
@@ -145,66 +147,67 @@ impl PostgresCdc {
     }
 
     pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
-        self.inner.errors.hides_values = !rules.lists.is_empty();
-        self.inner.encoder.use_column_rules(rules, saved);
+        self.capture.errors.hides_values = !rules.lists.is_empty();
+        self.capture.encoder.use_column_rules(rules, saved);
     }
 
     pub fn use_imported_slot(&mut self) {
-        self.inner.slot.is_imported = true;
+        self.capture.slot.is_imported = true;
     }
 
     pub fn use_slot_options(&mut self, options: &CaptureOptions) {
-        (self.inner.slot.is_failover, self.inner.slot.lease) = (options.failover, options.lease);
+        self.capture.slot.is_failover = options.failover;
+        self.capture.slot.lease = options.lease;
     }
 
-    /// Continues the `saved` snapshots.
+    /// Restores the table snapshots that were queued or in progress at the last save.
     pub fn use_snapshots(&mut self, saved: SavedSnapshots, options: &CaptureOptions) {
-        self.inner.snapshots.restore(saved, options);
+        self.capture.snapshots.restore(saved, options);
     }
 
     fn stream_input(&self) -> Input {
-        self.inner.reader.input(self.is_streaming() && self.names.checked_at.is_some())
+        self.capture.reader.input(self.is_streaming() && self.names.checked_at.is_some())
     }
 
     fn is_streaming(&self) -> bool {
-        matches!(self.phase, Phase::Streaming)
+        matches!(self.phase, CapturePhase::Streaming)
     }
 
-    /// Dials what is down, and begins set-up once both sessions are up.
-    fn dial(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
-        if !matches!(self.phase, Phase::Dialling) || !self.inner.sessions.dial(cx) {
+    /// Connects the sessions that are down, and begins set-up once both are up.
+    fn dial(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
+        if !matches!(self.phase, CapturePhase::Dialling) || !self.capture.sessions.dial(cx) {
             return Ok(());
         }
-        let mut options = self.inner.slot.setup_options();
-        let needs_text = self.inner.errors.needs_text || self.inner.snapshots.queue.has_work();
+        let mut options = self.capture.slot.setup_options();
+        let needs_text = self.capture.errors.needs_text || self.capture.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
-        let setup = Setup::new(options).with_moves(self.moves.clone());
-        let setup = setup.with_lease(self.inner.slot.lease);
-        let encoder = &self.inner.encoder;
+        let setup = Setup::new(options).with_moves(self.row_moves.clone());
+        let setup = setup.with_lease(self.capture.slot.lease);
+        let encoder = &self.capture.encoder;
         let setup = setup.with_columns(encoder.rules.clone(), encoder.guarded());
-        let setup = setup.with_imported_slot(self.inner.slot.is_imported);
-        let setup = Box::new(setup.with_types(self.inner.encoder.debezium().is_some()));
-        let from = self.inner.slot.position().end_lsn;
-        self.phase = Phase::SettingUp { setup, from, timer: None };
+        let setup = setup.with_imported_slot(self.capture.slot.is_imported);
+        let setup = Box::new(setup.with_types(self.capture.encoder.debezium().is_some()));
+        let from = self.capture.slot.position().end_lsn;
+        self.phase = CapturePhase::SettingUp { setup, from, timer: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));
         self.set_up(cx, Setup::begin)
     }
 
-    /// Gives set-up an input, and performs the step that it returns.
+    /// Passes an input to the set-up state machine, and performs the step that it returns.
     fn set_up(
         &mut self,
         cx: &mut SourceCtx<'_>,
         input: impl FnOnce(&mut Setup) -> Step,
-    ) -> Outcome {
-        let Phase::SettingUp { setup, from, timer } = &mut self.phase else { return Ok(()) };
+    ) -> CaptureResult {
+        let CapturePhase::SettingUp { setup, from, timer } = &mut self.phase else { return Ok(()) };
         *timer = None;
         match input(setup) {
             Step::Ask(query) => {
                 let session = match query.on {
-                    Session::Query => &mut self.inner.sessions.query,
-                    Session::Replication => &mut self.inner.sessions.replication,
+                    Session::Query => &mut self.capture.sessions.query,
+                    Session::Replication => &mut self.capture.sessions.replication,
                 };
-                session.query(cx, Query::Setup, query.sql);
+                session.query(cx, CaptureQuery::Setup, query.sql);
                 *timer = query.within.map(|within| (cx.now.mono + within, Setup::overdue as _));
             }
             Step::Wait { after, why } => {
@@ -213,20 +216,20 @@ impl PostgresCdc {
             }
             Step::Pending { why } => cx.request(Action::Report(reason::CAPTURE_WAITING, why)),
             Step::Ready(mut done) => {
-                if let Some(logical) = &self.inner.reader.logical {
+                if let Some(logical) = &self.capture.reader.logical {
                     done.config_hash = logical.config_hash(done.config_hash);
                 }
-                if let Some(debezium) = self.inner.encoder.debezium() {
+                if let Some(debezium) = self.capture.encoder.debezium() {
                     setup.types().for_each(|(oid, name)| debezium.learn_type(oid, name));
                 }
                 let from = *from;
                 self.domains = setup.domains();
                 let tables = setup.take_table_columns();
-                let must_save = self.inner.learn_tables(tables, done.wal_end, from);
+                let must_save = self.capture.learn_tables(tables, done.wal_end, from);
                 return self.finish_setup(cx, *done, from, must_save);
             }
             Step::Refused(refusal) => return Err(refused(*refusal.0)),
-            // Only `tidegate check` ends this way.
+            // Set-up returns this step only for `tidegate check`, never for a running source.
             Step::Checked(_) => {}
         }
         Ok(())
@@ -238,24 +241,29 @@ impl PostgresCdc {
         done: SetupDone,
         from: Lsn,
         save: bool,
-    ) -> Outcome {
-        let logged = std::mem::replace(&mut self.logged, done.notes.clone());
-        for note in done.notes.iter().filter(|note| !logged.contains(note)) {
+    ) -> CaptureResult {
+        let logged_findings = std::mem::replace(&mut self.logged_findings, done.notes.clone());
+        for note in done.notes.iter().filter(|note| !logged_findings.contains(note)) {
             let fix = AdviceNames::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
             let text = format!("{}: {}", note.code, Finding { fix, ..note.clone() });
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }
-        // On another log, the LSN of the abandoned transaction would name other rows.
-        if self.inner.encoder.skipped.is_some_and(|lsn| !self.inner.slot.has_lsn(&done, from, lsn))
+        // If the server's WAL history has changed, the LSN of the transaction being abandoned could
+        // belong to another transaction, so cancel the command.
+        if self
+            .capture
+            .encoder
+            .abandoned_transaction
+            .is_some_and(|lsn| !self.capture.slot.has_same_wal_at(&done, from, lsn))
         {
-            self.inner
-                .cancel_skipping(cx, "the server's WAL history differs from the one that was read");
+            self.capture
+                .cancel_abandon(cx, "the server's WAL history differs from the one that was read");
         }
-        let Replication { slot, progress, encoder, snapshots, .. } = &mut self.inner;
+        let CaptureStream { slot, progress, encoder, snapshots, .. } = &mut self.capture;
         let (pending, continues) = (progress.pending(), slot.continues(&done, from));
         let had_new_tables = !encoder.new_tables.is_empty();
         slot.add_tables(&mut encoder.new_tables);
-        let must_save = slot.reconcile(cx, progress, (&done, from))? || had_new_tables || save;
+        let must_save = slot.reconcile(cx, progress, &done, from)? || had_new_tables || save;
         if !continues {
             snapshots.queue.start_over();
         } else if progress.pending() < pending {
@@ -268,7 +276,7 @@ impl PostgresCdc {
         }
         encoder.set_ids(RowIds::new(system_id, done.timelines.clone()));
         self.setup = Some(done);
-        self.phase = Phase::Saving;
+        self.phase = CapturePhase::Saving;
         match must_save {
             true => cx.request(Action::SaveNow),
             false => self.start_replication(cx),
@@ -277,44 +285,50 @@ impl PostgresCdc {
     }
 
     fn start_replication(&mut self, cx: &mut SourceCtx<'_>) {
-        if let (Phase::Saving, Some(setup)) = (&self.phase, &self.setup) {
+        if let (CapturePhase::Saving, Some(setup)) = (&self.phase, &self.setup) {
             let sql = setup.start_sql.clone();
-            self.inner.sessions.replication.query(cx, Query::StartReplication, sql);
-            self.phase = Phase::Starting;
+            self.capture.sessions.replication.query(cx, CaptureQuery::StartReplication, sql);
+            self.phase = CapturePhase::Starting;
         }
     }
 
     fn open_stream(&mut self, cx: &mut SourceCtx<'_>) {
-        let (Phase::Starting, Some(setup)) = (&self.phase, &self.setup) else { return };
-        let Replication { sessions, slot, progress, reader, snapshots, .. } = &mut self.inner;
+        let (CapturePhase::Starting, Some(setup)) = (&self.phase, &self.setup) else { return };
+        let CaptureStream { sessions, slot, progress, reader, snapshots, .. } = &mut self.capture;
         snapshots.open_stream(setup);
         let position = progress.read_until();
         reader.restart(cx, position, setup);
         reader.stream.learn_domains(&self.domains);
         reader.stream.remember(&slot.entry.tables);
         self.names.checked_at = Some(position.end_lsn);
-        // The lines of test_decoding would not reveal a rename that happened while nobody read.
-        if slot.reads_lines() && !slot.entry.tables.is_empty() {
+        // test_decoding would not reveal that a table was renamed while the source was stopped, so
+        // verify the table names before reading.
+        if slot.uses_test_decoding() && !slot.entry.tables.is_empty() {
             self.names.checked_at = None;
             sessions.monitor_now(cx.now.mono);
         }
         progress.open_stream(cx.now.mono, setup, slot.durable(), slot.lease);
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
         sessions.replication.command(cx, PgCommand::Watch(silence));
-        self.phase = Phase::Streaming;
+        self.phase = CapturePhase::Streaming;
         cx.request(Action::Report(reason::RUNNING, String::new()));
         cx.info(format!("streaming from slot {:?} at {}", slot.entry.slot, position.end_lsn));
     }
 
-    fn handle_pg(&mut self, cx: &mut SourceCtx<'_>, conn: PgConnId, event: PgEvent) -> Outcome {
-        let event = redact::event(&self.inner.encoder.rules, event);
+    fn handle_pg(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        conn: PgConnId,
+        event: PgEvent,
+    ) -> CaptureResult {
+        let event = redact::event(&self.capture.encoder.rules, event);
         let is_streaming = self.is_streaming();
-        let inner = &mut self.inner;
-        if inner.snapshots.owns(conn) {
-            let links = (&mut inner.sessions.query, &mut inner.encoder);
-            return inner.snapshots.handle_pg(cx, event, links);
+        let capture = &mut self.capture;
+        if capture.snapshots.owns(conn) {
+            let links = (&mut capture.sessions.query, &mut capture.encoder);
+            return capture.snapshots.handle_pg(cx, event, links);
         }
-        let (session, is_query) = inner.sessions.of(conn);
+        let (session, is_query) = capture.sessions.of(conn);
         match event {
             PgEvent::Down(cause) => {
                 session.handle_down();
@@ -324,9 +338,10 @@ impl PostgresCdc {
             PgEvent::Up(server) => {
                 session.handle_up(server);
                 if is_query {
-                    inner.progress.confirm.iter_mut().for_each(Confirm::server_runs);
-                    // Whatever ended the last session may also end an idle one.
-                    inner.sessions.monitor_now(cx.now.mono);
+                    capture.progress.confirm.iter_mut().for_each(Confirm::server_runs);
+                    // Query the slot at once, because whatever closed the previous session may also
+                    // close an idle one.
+                    capture.sessions.monitor_now(cx.now.mono);
                 }
                 return self.dial(cx);
             }
@@ -340,24 +355,24 @@ impl PostgresCdc {
                 self.open_stream(cx);
             }
             PgEvent::Notice(notice) if failover::is_wait_notice(&notice) => {
-                if inner.slot.awaited_standby.is_none() {
-                    inner.sessions.monitor_now(cx.now.mono);
+                if capture.slot.awaited_standby.is_none() {
+                    capture.sessions.monitor_now(cx.now.mono);
                 }
             }
             PgEvent::Notice(notice) => {
                 cx.warn(format!("notice from the server: {notice}"));
                 return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
             }
-            PgEvent::Chunk(chunk) => inner.reader.buffer.handle_chunk(chunk),
-            PgEvent::TooLarge { size } => inner.reader.buffer.handle_too_large(cx.now.mono, size),
+            PgEvent::Chunk(chunk) => capture.reader.buffer.handle_chunk(chunk),
+            PgEvent::TooLarge { size } => capture.reader.buffer.handle_too_large(cx.now.mono, size),
             PgEvent::Skipped { size, head } if is_streaming => {
-                let sinks = (&mut inner.encoder, &mut inner.snapshots);
-                let read = inner.reader.handle_skipped(&mut cx.batch, sinks, (&head, size));
-                let signal = read.map_err(|error| inner.fail(error))?;
-                return inner.handle_signal(cx, signal);
+                let CaptureStream { reader, encoder, snapshots, .. } = capture;
+                let read = reader.handle_skipped(&mut cx.batch, encoder, snapshots, &head, size);
+                let signal = read.map_err(|error| capture.fail(error))?;
+                return capture.handle_signal(cx, signal);
             }
             PgEvent::Skipped { .. } => {}
-            PgEvent::CopyEnded(Some(error)) => return Err(inner.stream_error(&error)),
+            PgEvent::CopyEnded(Some(error)) => return Err(capture.stream_error(&error)),
             PgEvent::CopyEnded(None) => {
                 let detail = "the server ended the stream; it may be shutting down".to_owned();
                 return Err(SourceError::Retry(reason::UPSTREAM_ENDED_STREAM, detail));
@@ -369,39 +384,41 @@ impl PostgresCdc {
     fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        query: Query,
+        query: CaptureQuery,
         from: Session,
-        answer: Answer,
-    ) -> Outcome {
+        answer: QueryResult,
+    ) -> CaptureResult {
         match query {
-            Query::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
-            Query::StartReplication => answer.map(drop).map_err(|it| self.inner.stream_error(&it)),
-            Query::Slot => {
+            CaptureQuery::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
+            CaptureQuery::StartReplication => {
+                answer.map(drop).map_err(|error| self.capture.stream_error(&error))
+            }
+            CaptureQuery::Slot => {
                 if let (true, Ok(rows)) = (self.is_streaming(), &answer) {
-                    self.inner.slot.review_standbys(cx, failover::awaited_standby(rows));
+                    self.capture.slot.review_standbys(cx, failover::awaited_standby(rows));
                 }
                 let slot = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
-                slot.iter().for_each(|slot| self.inner.progress.observe_wal_end(slot.wal_end));
-                self.inner.sessions.handle_slot(cx, slot);
+                slot.iter().for_each(|slot| self.capture.progress.observe_wal_end(slot.wal_end));
+                self.capture.sessions.handle_slot(cx, slot);
                 Ok(())
             }
             _ if !self.is_streaming() => Ok(()),
-            Query::TableNames => self.names.handle_answer(cx, &mut self.inner, answer),
-            Query::Shape => self.inner.shapes.handle_answer(answer),
-            Query::Tables => {
-                self.inner.snapshots.handle_tables(cx, answer);
+            CaptureQuery::TableNames => self.names.handle_answer(cx, &mut self.capture, answer),
+            CaptureQuery::Shape => self.capture.shapes.handle_answer(answer),
+            CaptureQuery::Tables => {
+                self.capture.snapshots.handle_tables(cx, answer);
                 Ok(())
             }
-            Query::Watermark(chunk) => {
-                self.inner.snapshots.handle_watermark(cx, chunk, answer);
+            CaptureQuery::Watermark(chunk) => {
+                self.capture.snapshots.handle_watermark(cx, chunk, answer);
                 Ok(())
             }
-            Query::CommitLog => {
+            CaptureQuery::CommitLog => {
                 let rows = answer.map_err(|error| {
                     refused(Finding::of_error("querying rolled-back subtransactions", &error))
                 })?;
-                let result = self.inner.reader.handle_commit_log(&rows);
-                result.map_err(|error| self.inner.fail(ReadError::Stream(error)))
+                let result = self.capture.reader.handle_commit_log(&rows);
+                result.map_err(|error| self.capture.fail(StreamReadError::Stream(error)))
             }
         }
     }
@@ -411,27 +428,29 @@ impl PostgresCdc {
         cx: &mut SourceCtx<'_>,
         is_query: bool,
         cause: &PgConnError,
-    ) -> Outcome {
-        let inner = &mut self.inner;
+    ) -> CaptureResult {
+        let capture = &mut self.capture;
         match (&self.phase, cause.server()) {
             _ if *cause == PgConnError::Closed => return self.dial(cx),
-            // The stream continues without the query session.
-            (Phase::Streaming | Phase::Draining, error) if is_query => {
-                if inner.reader.awaits_commit_log() {
+            // Losing the query session does not interrupt the replication stream.
+            (CapturePhase::Streaming | CapturePhase::Draining, error) if is_query => {
+                if capture.reader.awaits_commit_log() {
                     cx.request(Action::CountError(cause.to_string()));
                 }
-                // A server that accepts the next session is not shutting down.
-                inner.sessions.monitor_soon(cx.now.mono);
-                if let (Some(confirm), Some(error)) = (&mut inner.progress.confirm, error)
+                // Reconnect soon. If the server accepts the new session, it is not shutting down.
+                capture.sessions.monitor_soon(cx.now.mono);
+                if let (Some(confirm), Some(error)) = (&mut capture.progress.confirm, error)
                     && matches!(error.code.as_str(), "57P01" | "57P02" | "57P03")
                 {
                     confirm.server_stops(cx.now.mono);
                 }
             }
-            (Phase::Stopped, _) if cx.is_idle => inner.sessions.handle_monitor_error(cx, cause),
-            (Phase::Stopped | Phase::Draining, _) => {}
-            (Phase::Streaming, Some(error)) => return Err(inner.stream_error(error)),
-            _ => return Err(inner.slot.disconnected(cause)),
+            (CapturePhase::Stopped, _) if cx.is_idle => {
+                capture.sessions.handle_monitor_error(cx, cause)
+            }
+            (CapturePhase::Stopped | CapturePhase::Draining, _) => {}
+            (CapturePhase::Streaming, Some(error)) => return Err(capture.stream_error(error)),
+            _ => return Err(capture.slot.disconnected(cause)),
         }
         Ok(())
     }
@@ -442,113 +461,119 @@ impl Source for PostgresCdc {
         self.plan.mode()
     }
 
-    fn start(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
-        self.inner.slot.load_routes(cx.batch.producer());
-        self.phase = Phase::Dialling;
+    fn start(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
+        self.capture.slot.load_routes(cx.batch.producer());
+        self.phase = CapturePhase::Dialling;
         self.dial(cx)
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        if self.is_streaming() { self.inner.poll(cx) } else { Ok(Polled::Idle) }
+        if self.is_streaming() { self.capture.poll(cx) } else { Ok(Polled::Idle) }
     }
 
-    fn handle_event(&mut self, cx: &mut SourceCtx<'_>, event: SourceEvent) -> Outcome {
+    fn handle_event(&mut self, cx: &mut SourceCtx<'_>, event: SourceEvent) -> CaptureResult {
         match event {
             SourceEvent::Pg(conn, event) => return self.handle_pg(cx, conn, event),
             SourceEvent::Worker(_) => {}
             SourceEvent::Saved => self.start_replication(cx),
             SourceEvent::Credit { linger } => {
                 let stream = self.stream_input();
-                if !self.inner.snapshots.take_credit(cx, &stream) {
-                    let read = self.inner.reader.buffer.handle_credit(linger);
-                    self.inner.sessions.replication.command(cx, read);
+                if !self.capture.snapshots.take_credit(cx, &stream) {
+                    let read = self.capture.reader.buffer.handle_credit(linger);
+                    self.capture.sessions.replication.command(cx, read);
                 }
             }
             SourceEvent::Spilled(result) => {
-                // The stream that requested the operation may have ended since.
+                // Ignore the result if the stream that requested the spill operation has ended
+                // since.
                 let result = if self.is_streaming() { result } else { Ok(Vec::new()) };
-                let replayed = self.inner.reader.handle_spilled(result.as_deref().unwrap_or(&[]));
+                let replayed = self.capture.reader.handle_spilled(result.as_deref().unwrap_or(&[]));
                 result.map_err(|why| SourceError::Retry(reason::SPILL_FAILED, why))?;
-                replayed.map_err(|error| self.inner.fail(ReadError::Stream(error)))?;
+                replayed.map_err(|error| self.capture.fail(StreamReadError::Stream(error)))?;
             }
         }
         Ok(())
     }
 
-    fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Outcome {
-        // A save follows a turn, so it has the routing columns of every row that it covers.
-        if std::mem::take(&mut self.inner.encoder.has_new_routes) {
-            self.inner.slot.store_routes(cx.batch.producer());
+    fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
+        // Copy new routing columns into the checkpoint at the end of every turn. A save always
+        // follows a turn, so it has the routing columns of all rows that it covers.
+        if std::mem::take(&mut self.capture.encoder.has_new_routes) {
+            self.capture.slot.store_routes(cx.batch.producer());
         }
         match self.phase {
-            Phase::SettingUp { timer: Some((at, due)), .. } if at <= cx.now.mono => {
+            CapturePhase::SettingUp { timer: Some((at, due)), .. } if at <= cx.now.mono => {
                 self.set_up(cx, due)?;
             }
-            Phase::Streaming | Phase::Draining => self.inner.handle_timeout(cx)?,
+            CapturePhase::Streaming | CapturePhase::Draining => self.capture.handle_timeout(cx)?,
             _ => {}
         }
-        if let Phase::SettingUp { timer: Some((at, _)), .. } = self.phase {
+        if let CapturePhase::SettingUp { timer: Some((at, _)), .. } = self.phase {
             cx.request(Action::Wake(at));
         }
         if self.is_streaming() || cx.is_idle {
-            let slot = &self.inner.slot;
-            self.inner.sessions.monitor(cx, || slot.catalog_sql());
+            let slot = &self.capture.slot;
+            self.capture.sessions.monitor(cx, || slot.catalog_sql());
         }
-        if self.is_streaming() { self.inner.run_snapshots(cx) } else { Ok(()) }
+        if self.is_streaming() { self.capture.run_snapshots(cx) } else { Ok(()) }
     }
 
     fn unsealed(&self) -> Unsealed {
-        let Replication { progress, reader, encoder, snapshots, .. } = &self.inner;
+        let CaptureStream { progress, reader, encoder, snapshots, .. } = &self.capture;
         let has_moved =
-            encoder.last.is_some() || progress.has_unsealed() || snapshots.queue.has_moved();
+            encoder.last_row.is_some() || progress.has_unsealed() || snapshots.queue.has_moved();
         Unsealed {
-            moves_position: has_moved && encoder.skipped.is_none(),
+            moves_position: has_moved && encoder.abandoned_transaction.is_none(),
             event_time: reader.stream.commit_time_us().map(|time| time.try_into().unwrap_or(0)),
             linger: reader.linger(),
         }
     }
 
     fn input(&self) -> Input {
-        self.inner.snapshots.input(self.stream_input())
+        self.capture.snapshots.input(self.stream_input())
     }
 
     fn sealed(&mut self, id: BatchId, messages: u64) {
-        let Replication { progress, reader, encoder, .. } = &mut self.inner;
-        let last = encoder.last.take().and_then(|last| reader.stream.with_messages(last));
+        let CaptureStream { progress, reader, encoder, .. } = &mut self.capture;
+        let last = encoder
+            .last_row
+            .take()
+            .and_then(|(tx, row)| reader.stream.index_with_messages(tx, row));
         progress.seal(id, last, messages);
-        self.inner.snapshots.queue.sealed(id);
+        self.capture.snapshots.queue.sealed(id);
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((end, transactions)) = self.inner.progress.pop_acked(below) {
-            self.inner.slot.entry.counters.transactions += transactions;
-            self.inner.slot.set_position(end);
+        while let Some((end, transactions)) = self.capture.progress.pop_acked(below) {
+            self.capture.slot.entry.counters.transactions += transactions;
+            self.capture.slot.set_position(end);
         }
-        self.inner.snapshots.queue.acked(below);
+        self.capture.snapshots.queue.acked(below);
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        self.inner.slot.add_tables(&mut self.inner.encoder.new_tables);
-        let snapshots = self.inner.snapshots.queue.checkpoint();
-        let guarded = self.inner.encoder.guarded();
-        Checkpoint::Slot(Box::new(self.inner.slot.checkpoint()), snapshots, guarded)
+        self.capture.slot.add_tables(&mut self.capture.encoder.new_tables);
+        let snapshots = self.capture.snapshots.queue.checkpoint();
+        let guarded = self.capture.encoder.guarded();
+        Checkpoint::Slot(Box::new(self.capture.slot.checkpoint()), snapshots, guarded)
     }
 
-    /// Keepalives move the position without a batch, so this commits the latest checkpoint. That is
-    /// the durable one, because this commit never fails and so runs right after its save.
+    /// Confirms the latest checkpoint to the server. The batch number in [`Durable`] is not used,
+    /// because keepalives move the position without a batch. The latest checkpoint is always the
+    /// saved one here, since this commit never fails and so runs right after its save.
     fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
-        self.inner.commit(cx);
+        self.capture.commit(cx);
         cx.request(Action::Committed(Ok(())));
     }
 
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
-        let inner = &mut self.inner;
-        inner.cancel_skipping(cx, "the source begins again from its saved position");
-        inner.encoder.last = None;
-        inner.snapshots.rewind(cx);
-        inner.progress.rewind(inner.slot.position());
+        let capture = &mut self.capture;
+        capture.cancel_abandon(cx, "the source begins again from its saved position");
+        capture.encoder.last_row = None;
+        capture.snapshots.rewind(cx);
+        capture.progress.rewind(capture.slot.position());
         if let Some(setup) = &self.setup {
-            inner.reader.restart(cx, inner.slot.position(), setup);
+            capture.reader.restart(cx, capture.slot.position(), setup);
         }
     }
 
@@ -558,17 +583,17 @@ impl Source for PostgresCdc {
             Stop::Fail => "the source stopped",
             Stop::Suspend => "the session with the database ended before the transaction's end",
         };
-        self.inner.cancel_skipping(cx, cause);
-        self.inner.snapshots.close_stream(cx);
+        self.capture.cancel_abandon(cx, cause);
+        self.capture.snapshots.close_stream(cx);
         match why {
-            Stop::Drain => return self.phase = Phase::Draining,
-            Stop::Close => self.inner.close(cx),
+            Stop::Drain => return self.phase = CapturePhase::Draining,
+            Stop::Close => self.capture.close(cx),
             Stop::Suspend | Stop::Fail => {}
         }
-        self.phase = Phase::Stopped;
-        self.inner.sessions.close(cx);
-        self.inner.reader.reset();
-        self.inner.progress.close_stream();
+        self.phase = CapturePhase::Stopped;
+        self.capture.sessions.close(cx);
+        self.capture.reader.reset();
+        self.capture.progress.close_stream();
     }
 
     fn abandon(
@@ -577,19 +602,58 @@ impl Source for PostgresCdc {
         oldest: u64,
         through: Option<u64>,
     ) -> Result<(), String> {
-        self.inner.abandon(cx, Lsn(oldest), through.map(Lsn))
+        self.capture.abandon(cx, Lsn(oldest), through.map(Lsn))
     }
 
     fn snapshot(&mut self, cx: &mut SourceCtx<'_>, request: SnapshotRequest) -> Result<(), String> {
-        self.inner.snapshots.request(cx, request)
+        self.capture.snapshots.request(cx, request)
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
-        // Otherwise a capture could appear caught up before its snapshots appear in status.
-        self.inner.sessions.wal_end_as_of.filter(|_| !self.inner.snapshots.queue.awaits_tables())
+        // Report no lag until the tables that need a snapshot are known. Otherwise the capture
+        // could seem caught up before its snapshots have begun.
+        self.capture
+            .sessions
+            .wal_end_as_of
+            .filter(|_| !self.capture.snapshots.queue.awaits_tables())
     }
 
     fn status(&self, now: Millis) -> SourceStatus {
-        status::of(&self.inner, now)
+        status_of(&self.capture, now)
+    }
+}
+
+/// Collects a capture's positions and counters for status and metrics.
+fn status_of(capture: &CaptureStream, now: Millis) -> SourceStatus {
+    let CaptureStream { sessions, slot, progress, reader, encoder, .. } = capture;
+    let entry = &slot.entry;
+    let figures = SlotStatus {
+        slot: entry.slot.as_str().into(),
+        database: entry.database.as_str().into(),
+        position: entry.end_lsn,
+        position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
+        durable_position: slot.durable().0,
+        received: progress.received().0,
+        confirmed: progress.confirmed().0,
+        upstream_end: progress.wal_end().0,
+        lag_bytes: progress.wal_end().0.saturating_sub(entry.end_lsn),
+        oldest_pending: progress.oldest_pending().map(|lsn| lsn.0),
+        wal: sessions.slot(now),
+        wal_headroom: sessions.headroom(now),
+        stream: reader.stream.counters(),
+        without_payload: encoder.without_payload,
+        odd_values: encoder.odd_values(),
+        gaps: entry.gaps.clone(),
+        transactions: entry.counters.transactions,
+        gap_count: entry.counters.gaps,
+        snapshots: capture.snapshots.status(now),
+    };
+    let (position, durable_position) = (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
+    SourceStatus {
+        position,
+        durable_position,
+        slot: Some(figures),
+        can_abandon: true,
+        ..SourceStatus::default()
     }
 }

@@ -1,33 +1,35 @@
-//! `on_row_moved = "delete_old"`: the DELETE that tells a row's old place of an UPDATE.
+//! Implements `on_row_moved = "delete_old"`. When an UPDATE moves a row to another destination or
+//! key, the old one gets a DELETE.
 //!
-//! For hashed keys, whether an UPDATE has such a DELETE depends on its values and not on a
-//! partition count. A replay therefore repeats the same pair, and a consumer that drops repeated
-//! ids cannot be left with a new DELETE after an UPDATE that it has applied.
+//! With hashed keys, the row's values decide whether there is a DELETE, and the partition count
+//! does not. A replay therefore repeats the same two messages. That matters to a consumer that
+//! drops repeated ids, which could otherwise see a new DELETE after an UPDATE that it has applied.
 //!
-//! An old `partition_id` gets no DELETE if the topic is known to lack that partition, so a replay
-//! may add or omit it.
+//! With `partition_id`, there is no DELETE if the topic is known to lack the old partition. A
+//! replay may therefore add or omit that DELETE.
 
 use super::encoder::RowMessage;
 use crate::fanout::route::Columns;
-use crate::fanout::stamp::Position;
-use crate::fanout::writer::Message;
+use crate::fanout::stamp::MessagePosition;
+use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
-/// Set in the row number from which the DELETE's id is hashed. No transaction has so many rows.
+/// The bit that is set in the row's ordinal to derive the id of the DELETE. No transaction has so
+/// many rows, so the id differs from that of every row.
 pub(super) const ORDINAL_FLAG: u64 = 1 << 63;
 
-/// The old row of an UPDATE as a DELETE, with an id and a header of its own.
+/// Presents the old row of an UPDATE as a DELETE, with its own id and the header `tidegate_moved`.
 pub(super) struct MovedRow<'r, 's, 'a>(pub RowMessage<'r, 's, 'a>);
 
-impl<'r, 's, 'a> Message for MovedRow<'r, 's, 'a> {
-    type Error = <RowMessage<'r, 's, 'a> as Message>::Error;
+impl<'r, 's, 'a> SourceMessage for MovedRow<'r, 's, 'a> {
+    type Error = <RowMessage<'r, 's, 'a> as SourceMessage>::Error;
 
     fn identity(&mut self) -> (u128, u64) {
         self.0.identity_with(ORDINAL_FLAG)
     }
 
-    fn position(&mut self) -> Position {
+    fn position(&mut self) -> MessagePosition {
         self.0.position_with(ORDINAL_FLAG)
     }
 

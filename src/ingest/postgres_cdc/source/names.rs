@@ -1,7 +1,8 @@
-//! Applies the periodic query for the names of the captured tables and the publication's members.
+//! Handles the result of the periodic catalog query, which shows whether captured tables were
+//! renamed or have left the publication.
 
-use super::replication::Replication;
-use super::{Answer, Outcome};
+use super::replication::CaptureStream;
+use super::{CaptureResult, QueryResult};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres_cdc::setup::Missed;
@@ -12,7 +13,8 @@ use crate::status::reason;
 
 #[derive(Default)]
 pub(super) struct NameCheck {
-    /// The position at which the table names were last verified. Reading requires one.
+    /// The position at which the table names were last verified. Nothing is read from the stream
+    /// while it is `None`.
     pub checked_at: Option<Lsn>,
 }
 
@@ -21,21 +23,22 @@ impl NameCheck {
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        inner: &mut Replication,
-        answer: Answer,
-    ) -> Outcome {
-        // A table is locked by DDL, so the next query will do.
+        capture: &mut CaptureStream,
+        answer: QueryResult,
+    ) -> CaptureResult {
+        // The query timed out on a table that DDL has locked. The next periodic query will try
+        // again.
         let is_locked = answer.as_ref().is_err_and(|error| error.code == "55P03");
         if is_locked && self.checked_at.is_some() {
             return Ok(());
         }
-        let Replication { slot, progress, reader, encoder, .. } = inner;
+        let CaptureStream { slot, progress, reader, encoder, .. } = capture;
         let mut read = |rows: Vec<Rows>| {
             slot.review_members(cx, &rows)?;
             if slot.names().sql(&slot.entry.tables).is_none() {
                 return Ok(None);
             }
-            let mut holders = slot.new_holders(&rows, progress.wal_end())?;
+            let mut holders = slot.tables_with_configured_name(&rows, progress.wal_end())?;
             if !holders.is_empty() {
                 encoder.new_tables.append(&mut holders);
                 slot.add_tables(&mut encoder.new_tables);
@@ -68,7 +71,7 @@ impl NameCheck {
                         written to it until now";
                     slot.record_gap(cx, first, position, format!("rows of {now}, which was {was}"));
                 }
-                let (reason, detail) = slot.dispute(oid, &now, &detail);
+                let (reason, detail) = slot.mark_disputed(oid, &now, &detail);
                 Err(SourceError::Fatal(reason, detail))
             }
             None => slot.check_dropped(),

@@ -1,5 +1,5 @@
-//! The WAL positions between reading and committing: which batch ends where, what is durable, and
-//! what the server was told (I1).
+//! Tracks WAL positions from reading to committing: where each batch ends, and what the server has
+//! been told (I1).
 
 use std::collections::VecDeque;
 
@@ -11,56 +11,60 @@ use crate::pg_wire::Lsn;
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
-/// A sealed batch that is not acked.
-struct Sealed {
+/// A batch that is sealed but not acked yet, with the WAL position at its end.
+struct UnackedBatch {
     id: BatchId,
     end: Position,
-    /// The last transaction with rows in the batch begins here or later.
-    last_start: Lsn,
+    /// A lower bound on the start of the last transaction that has rows in the batch.
+    last_transaction_start: Lsn,
     messages: u64,
     transactions: u64,
 }
 
 /// How far an abandon command reaches.
 pub(super) enum Abandonable {
-    /// Up to this batch, which ends with the transaction that ends at this LSN.
+    /// The command covers all batches through this one, whose last transaction ends at this LSN.
     Through(BatchId, Lsn),
-    /// All batches, and the unread rest of the transaction with this final LSN.
+    /// The command covers all batches, and also the unread rest of the transaction with this final
+    /// LSN.
     Unfinished(Lsn),
 }
 
-/// The positions of one source.
+/// The WAL positions that a capture has read, sealed and confirmed.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct WalProgress {
     /// Decides the status updates while a stream is open.
     pub confirm: Option<Confirm>,
-    /// The last flush LSN of the previous stream.
+    /// The last flush LSN that was reported to the server on the previous stream.
     confirmed: Lsn,
     /// The end of the last complete transaction that was read.
     received: Lsn,
-    /// The server's end of WAL as last reported, and never below what was read.
+    /// The end of the server's WAL as it was last reported. It is never below what has been read.
     wal_end: Lsn,
     config_hash: u64,
-    sealed: VecDeque<Sealed>,
-    /// The end of the last sealed batch, and the transactions that ended since.
+    sealed: VecDeque<UnackedBatch>,
+    /// The position at the end of the last sealed batch.
     read_until: Position,
+    /// The number of transactions that have ended since the last batch was sealed.
     transactions: u64,
-    /// The end of the transaction before the last one with rows.
-    last_start: Lsn,
+    /// The end of the transaction that precedes the latest one with captured rows.
+    last_transaction_start: Lsn,
 }
 
-impl Progress {
+impl WalProgress {
     /// Forgets everything that was read after `acked`.
     pub fn rewind(&mut self, acked: Position) {
         self.discard(acked);
-        (self.received, self.wal_end, self.last_start) =
-            (acked.end_lsn, acked.end_lsn, acked.end_lsn);
+        self.received = acked.end_lsn;
+        self.wal_end = acked.end_lsn;
+        self.last_transaction_start = acked.end_lsn;
     }
 
     /// Forgets the sealed batches. The next one starts at `position`.
     pub fn discard(&mut self, position: Position) {
         self.sealed.clear();
-        (self.read_until, self.transactions) = (position, 0);
+        self.read_until = position;
+        self.transactions = 0;
     }
 
     pub fn received(&self) -> Lsn {
@@ -71,7 +75,7 @@ impl Progress {
         self.wal_end
     }
 
-    /// Where a new stream continues.
+    /// The position after the last sealed batch, from which a new stream continues.
     pub fn read_until(&self) -> Position {
         self.read_until
     }
@@ -86,13 +90,13 @@ impl Progress {
         self.sealed.len()
     }
 
-    /// The position that identifies the oldest of them to an operator.
+    /// The LSN by which status and the abandon command identify the oldest unacked batch.
     pub fn oldest_pending(&self) -> Option<Lsn> {
         let end = self.sealed.front()?.end;
         Some(end.unfinished.map_or(end.end_lsn, |unfinished| unfinished.final_lsn))
     }
 
-    /// Messages of batches that a log which ends at `end` does not contain whole.
+    /// The number of messages in unacked batches that reach beyond the WAL position `end`.
     pub fn messages_beyond(&self, end: Lsn) -> u64 {
         let beyond = self.sealed.iter().filter(|batch| !batch.end.lies_before(end));
         beyond.map(|batch| batch.messages).sum()
@@ -105,7 +109,8 @@ impl Progress {
         durable: Lsn,
         lease: Option<std::time::Duration>,
     ) {
-        (self.wal_end, self.config_hash) = (setup.wal_end.max(self.received), setup.config_hash);
+        self.wal_end = setup.wal_end.max(self.received);
+        self.config_hash = setup.config_hash;
         let timeout = setup.wal_sender_timeout.into_iter().chain(lease).min();
         let mut confirm = Confirm::new(ConfirmOptions::new(timeout), durable, now);
         confirm.ended(self.received);
@@ -113,19 +118,20 @@ impl Progress {
     }
 
     pub fn close_stream(&mut self) {
-        (self.confirmed, self.confirm) = (self.confirmed(), None);
+        self.confirmed = self.confirmed();
+        self.confirm = None;
     }
 
     pub fn observe_wal_end(&mut self, wal_end: Lsn) {
         self.wal_end = self.wal_end.max(wal_end);
     }
 
-    /// A transaction is complete; `has_rows` in the batch under construction. Returns whether it
-    /// has rows in an earlier batch.
+    /// Records the end of a transaction. `has_rows` says whether it has rows in the batch under
+    /// construction. Returns whether it also has rows in an earlier batch.
     pub fn handle_commit(&mut self, end_lsn: Lsn, has_rows: bool) -> bool {
-        let spans = self.read_until.unfinished.is_some();
-        if has_rows || spans {
-            self.last_start = self.received;
+        let spans_batches = self.read_until.unfinished.is_some();
+        if has_rows || spans_batches {
+            self.last_transaction_start = self.received;
         }
         self.received = self.received.max(end_lsn);
         self.observe_wal_end(end_lsn);
@@ -133,47 +139,57 @@ impl Progress {
         if let Some(confirm) = &mut self.confirm {
             confirm.ended(end_lsn);
         }
-        spans
+        spans_batches
     }
 
-    /// A transaction has ended since the last batch.
+    /// Whether a transaction has ended since the last batch was sealed.
     pub fn has_unsealed(&self) -> bool {
         self.read_until.end_lsn < self.received
     }
 
-    /// Records a batch. `last` is its last row, unless that row's transaction has ended.
+    /// Records the position at the end of a sealed batch. `last` is the batch's last row if that
+    /// row's transaction has not ended yet.
     pub fn seal(&mut self, id: BatchId, last: Option<(TxHead, u64)>, messages: u64) {
         let end = match last {
             Some((tx, _)) if sabotage::is(Sabotage::LsnPerRow) => {
                 Position::at(Lsn(tx.final_lsn.0 + 1))
             }
             Some((tx, ordinal)) => tx.position_after(self.received, ordinal, self.config_hash),
-            // Rows of a snapshot alone, which may stand inside a transaction.
+            // The batch has only rows of a table snapshot. Keep the previous position, which may be
+            // inside a transaction.
             None if self.received <= self.read_until.end_lsn => self.read_until,
             None => Position::at(self.received),
         };
         self.observe_wal_end(last.map_or(Lsn::INVALID, |(tx, _)| tx.final_lsn));
-        let (last_start, transactions) = (self.last_start, std::mem::take(&mut self.transactions));
+        let (last_transaction_start, transactions) =
+            (self.last_transaction_start, std::mem::take(&mut self.transactions));
         self.read_until = end;
-        self.sealed.push_back(Sealed { id, end, last_start, messages, transactions });
+        self.sealed.push_back(UnackedBatch {
+            id,
+            end,
+            last_transaction_start,
+            messages,
+            transactions,
+        });
     }
 
-    /// Removes the oldest batch if it is below this one. Returns its end and its transactions.
+    /// Removes the oldest batch if its number is less than `below`. Returns its end position and
+    /// the number of transactions that ended in it.
     pub fn pop_acked(&mut self, below: BatchId) -> Option<(Position, u64)> {
         let batch = self.sealed.pop_front_if(|batch| batch.id < below)?;
         Some((batch.end, batch.transactions))
     }
 
-    /// A keepalive shows that no transaction ends between the last one and `to`. Rows of the next
-    /// transaction may be sealed already, and keep their count.
+    /// Moves the positions forward to `to`, after a keepalive has shown that no transaction ends
+    /// before it. Sealed rows of the next transaction keep their row count.
     pub fn skip_to(&mut self, to: Lsn) {
         self.received = self.received.max(to);
         let sealed = self.sealed.iter_mut().map(|batch| &mut batch.end);
         sealed.chain([&mut self.read_until]).for_each(|end| end.skip_to(to));
     }
 
-    /// Checks an abandon command. It ends with a whole transaction: the one that holds `through`,
-    /// or the last one that was read.
+    /// Validates an abandon command and returns its extent. It always ends with a whole
+    /// transaction: the one that contains `through`, or else the last one that was read.
     pub fn abandonable(&self, oldest: Lsn, through: Option<Lsn>) -> Result<Abandonable, String> {
         let stuck =
             self.oldest_pending().ok_or("no batch is pending: every row that was read is acked")?;
@@ -185,14 +201,14 @@ impl Progress {
             Some(lsn) => whole.find(|batch| batch.end.end_lsn >= lsn),
             None => whole.next_back(),
         };
-        let Some(Sealed { id, end, last_start, .. }) = found else {
+        let Some(UnackedBatch { id, end, last_transaction_start, .. }) = found else {
             let open = self.sealed.back().and_then(|batch| batch.end.unfinished);
             let open = open.filter(|open| through.is_none_or(|lsn| lsn <= open.final_lsn));
             let open =
                 open.ok_or("the transaction that holds that position has not been read yet")?;
             return Ok(Abandonable::Unfinished(open.final_lsn));
         };
-        match through.filter(|lsn| lsn <= last_start) {
+        match through.filter(|lsn| lsn <= last_transaction_start) {
             Some(through) => Err(format!(
                 "the transaction at {through} shares a batch with later transactions, and can be \
                  abandoned only with them: the earliest LSN to abandon through is {}",
@@ -209,7 +225,7 @@ mod tests {
 
     #[test]
     fn rows_on_their_way_keep_their_count_and_their_position_follows_a_keepalive() {
-        let mut progress = Progress::default();
+        let mut progress = WalProgress::default();
         progress.rewind(Position::at(Lsn(200)));
         let tx = TxHead { xid: 7, final_lsn: Lsn(400), commit_time_us: 0 };
         progress.seal(0, Some((tx, 9)), 10);

@@ -1,6 +1,8 @@
-//! Reads the replication stream: one read at a time, and the next only when the last is appended.
+//! Reads the replication stream. Only one read is in flight, and the next starts when all rows of
+//! the previous one have been appended.
 //!
-//! A streamed transaction that waited in a spill file is read back piece by piece in the same way.
+//! A large transaction that the server streamed before its commit waits in a spill file. At the
+//! commit it is replayed from that file, again one read at a time.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use bytes::Bytes;
 
 use super::encoder::RowEncoder;
 use super::logical::LogicalMessages;
-use super::snapshots::Snapshots;
+use super::snapshots::TableSnapshots;
 use crate::config::CapturePlan;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
@@ -23,17 +25,19 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, replication};
 use crate::time::Millis;
 
-/// Bytes of uncommitted transactions that stay in memory before they are spilled.
+/// The bytes of uncommitted transactions that may stay in memory. Anything more is written to spill
+/// files.
 const SPOOL_MEMORY: usize = 1 << 20;
-/// The tag of CopyData.
+/// The message type byte of CopyData in the Postgres protocol.
 const COPY_DATA: u8 = b'd';
-/// The status detail while the commit log query is unanswered.
+/// What status shows while the query for rolled-back subtransactions is unanswered.
 const AWAITS_COMMIT_LOG: &str = "the database has not answered the query for rolled-back \
     subtransactions: check that it accepts and answers ordinary connections";
 
-/// An item of the stream that the source has to act on.
-pub(super) enum Signal {
-    /// `has_rows`: rows of the transaction are in the batch under construction.
+/// An event in the stream, other than a row, that the source has to handle.
+pub(super) enum StreamSignal {
+    /// A transaction has ended. `has_rows` says whether the batch under construction has rows of
+    /// it.
     Commit {
         final_lsn: Lsn,
         end_lsn: Lsn,
@@ -49,41 +53,49 @@ pub(super) enum Signal {
 }
 
 /// Why reading cannot continue.
-pub(super) enum ReadError {
+pub(super) enum StreamReadError {
     Stream(StreamError),
     Row(SourceError),
 }
 
-/// What the reader has to do next.
-pub(super) enum Next {
-    /// Return this from `poll`.
+/// What the source has to do next to make progress on the stream.
+pub(super) enum ReaderStep {
+    /// There is nothing more to read now; return this value from `poll`.
     Yield(Polled),
-    /// Run this commit log query on the query session, then call [`Reader::handle_commit_log`].
+    /// Run this query for rolled-back subtransactions on the query session, and pass its result to
+    /// [`ReplicationReader::handle_commit_log`].
     Query(String),
-    /// One item of a replayed transaction, or one logical message, was handled.
-    Replayed(Option<Signal>),
-    /// Work through this chunk with [`Reader::read`], then put the rest back into the buffer.
+    /// The reader has handled one item of a replayed transaction, or one logical message. Handle
+    /// the signal, if there is one.
+    Replayed(Option<StreamSignal>),
+    /// Pass this chunk of received messages to [`ReplicationReader::read`], and put its unread rest
+    /// back into the buffer.
     Chunk(Bytes),
 }
 
-/// The stream with its buffered input.
-pub(super) struct Reader {
+/// Decodes the replication stream from its read buffer and its spill files.
+pub(super) struct ReplicationReader {
     pub stream: Stream,
     backlog: Backlog,
-    /// Set if each message of the server is inspected: for listed prefixes, and for Debezium.
+    /// Set if every message must be inspected before it is decoded, which `message_prefixes` and
+    /// the Debezium envelope require.
     pub logical: Option<Box<LogicalMessages>>,
     pub buffer: ReadBuffer,
-    /// Unfinished operations on spill files, and the bytes that they write.
-    spilling: (u32, u64),
-    /// A read of a spill file that waits for memory.
-    deferred: Option<Spill>,
-    /// Since when a transaction waits to learn which sub-transactions were rolled back.
-    commit_log_since: Option<Millis>,
+    /// The number of unfinished operations on spill files.
+    pending_spills: u32,
+    /// The bytes that those operations write, which stay in memory until all have finished.
+    pending_spill_bytes: u64,
+    /// A read from a spill file that is postponed until there is memory for it.
+    deferred_spill_read: Option<Spill>,
+    /// The time since which a replayed transaction has been waiting for the list of its rolled-back
+    /// subtransactions.
+    subtransaction_query_since: Option<Millis>,
 }
 
-impl Reader {
-    /// A reader that expects text values, until [`Reader::restart`] says otherwise.
-    pub fn new(plan: &CapturePlan) -> Reader {
+impl ReplicationReader {
+    /// Creates a reader that expects values in text format, until [`ReplicationReader::restart`]
+    /// says otherwise.
+    pub fn new(plan: &CapturePlan) -> ReplicationReader {
         let options = StreamOptions {
             decoder: plan.decoder,
             tables: plan.tables.clone(),
@@ -94,23 +106,27 @@ impl Reader {
             facts: Vec::new(),
             spool_memory: SPOOL_MEMORY,
         };
-        Reader {
+        ReplicationReader {
             stream: Stream::new(options, Position::default()),
             backlog: Backlog::default(),
             logical: None,
             buffer: ReadBuffer::default(),
-            spilling: (0, 0),
-            deferred: None,
-            commit_log_since: None,
+            pending_spills: 0,
+            pending_spill_bytes: 0,
+            deferred_spill_read: None,
+            subtransaction_query_since: None,
         }
     }
 
-    /// The session has ended, so nothing that was requested from it arrives.
+    /// Discards the buffered input and the pending requests, after the session has ended.
     pub fn reset(&mut self) {
-        (self.buffer, self.deferred, self.commit_log_since) = (ReadBuffer::default(), None, None);
+        self.buffer = ReadBuffer::default();
+        self.deferred_spill_read = None;
+        self.subtransaction_query_since = None;
     }
 
-    /// Continues at `position`, and drops the transactions that wait for their commit.
+    /// Prepares for a new stream that starts at `position`. Uncommitted transactions are dropped,
+    /// because the server sends them again.
     pub fn restart(&mut self, cx: &mut SourceCtx<'_>, position: Position, setup: &SetupDone) {
         self.reset();
         let facts = setup.facts.clone();
@@ -124,50 +140,55 @@ impl Reader {
         let may_read = may_read && !self.is_replay_waiting() && !self.stream.has_more();
         let input = self.buffer.input(may_read);
         Input {
-            held: input.held + buffered as u64 + self.spilling.1,
-            is_spilling: self.spilling.0 > 0,
-            blocked: self.commit_log_since.map(|since| (since, AWAITS_COMMIT_LOG)),
+            held: input.held + buffered as u64 + self.pending_spill_bytes,
+            is_spilling: self.pending_spills > 0,
+            blocked: self.subtransaction_query_since.map(|since| (since, AWAITS_COMMIT_LOG)),
             ..input
         }
     }
 
-    /// Extra linger while the rows are old anyway.
+    /// The extra linger time for the open batch. While the capture lags, the rows are old anyway,
+    /// so larger batches are worth the delay.
     pub fn linger(&self) -> Duration {
         self.stream.commit_time_us().map_or(Duration::ZERO, |time| self.backlog.patience(time))
     }
 
-    /// Refuses a row of which only the `head` was read.
+    /// Handles a message of `size` bytes that was too large to read, of which only the `head` is
+    /// available. Its row is refused.
     pub fn handle_skipped(
         &mut self,
         batch: &mut BatchWriter<'_>,
-        (encoder, snapshots): (&mut RowEncoder, &mut Snapshots),
-        (head, size): (&[u8], u32),
-    ) -> Result<Option<Signal>, ReadError> {
+        encoder: &mut RowEncoder,
+        snapshots: &mut TableSnapshots,
+        head: &[u8],
+        size: u32,
+    ) -> Result<Option<StreamSignal>, StreamReadError> {
         self.buffer = ReadBuffer::default();
         if let Some(logical) = &mut self.logical
             && let Some(listed) = logical.find(head)
         {
-            return logical.append(batch, (&mut self.stream, encoder), listed, Some(size));
+            return logical.append(batch, &mut self.stream, encoder, listed, Some(size));
         }
-        let item = self.stream.skipped(head, size).map_err(ReadError::Stream)?;
+        let item = self.stream.skipped(head, size).map_err(StreamReadError::Stream)?;
         snapshots.record(&item);
-        encode(batch, encoder, item)
+        append_item(batch, encoder, item)
     }
 
     pub fn spill(&mut self, cx: &mut SourceCtx<'_>, op: Spill) {
-        self.spilling.0 += 1;
+        self.pending_spills += 1;
         if let Spill::Append { bytes, .. } = &op {
-            self.spilling.1 += bytes.len() as u64;
+            self.pending_spill_bytes += bytes.len() as u64;
         }
         cx.request(Action::Spill(op));
     }
 
-    /// An operation on a spill file has ended, and has read `bytes` for the current stream.
+    /// Handles the completion of an operation on a spill file. `bytes` is what it read, or empty
+    /// for other operations and for a stream that has ended.
     pub fn handle_spilled(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
-        self.spilling = match self.spilling {
-            (0 | 1, _) => (0, 0),
-            (count, written) => (count - 1, written),
-        };
+        self.pending_spills = self.pending_spills.saturating_sub(1);
+        if self.pending_spills == 0 {
+            self.pending_spill_bytes = 0;
+        }
         if bytes.is_empty() || !self.stream.has_more() {
             Ok(())
         } else {
@@ -176,111 +197,113 @@ impl Reader {
     }
 
     pub fn awaits_commit_log(&self) -> bool {
-        self.commit_log_since.is_some()
+        self.subtransaction_query_since.is_some()
     }
 
     pub fn handle_commit_log(&mut self, rows: &[Rows]) -> Result<(), StreamError> {
-        self.commit_log_since = None;
+        self.subtransaction_query_since = None;
         self.stream.answer(rows)
     }
 
-    /// Takes one message from a chunk. It is delivered if its prefix is listed, and otherwise
-    /// returned as a chunk of its own.
+    /// Takes the first message from a chunk. A logical message with a prefix in `message_prefixes`
+    /// is appended here. Any other message is returned as a chunk of its own.
     #[cold]
     #[inline(never)]
-    fn inspect(
+    fn inspect_next_message(
         &mut self,
         batch: &mut BatchWriter<'_>,
         encoder: &mut RowEncoder,
         mut chunk: Bytes,
-    ) -> Result<Next, ReadError> {
+    ) -> Result<ReaderStep, StreamReadError> {
         let mut messages = Messages::new(&chunk);
         let Some((_, body)) = messages.find(|(tag, _)| *tag == COPY_DATA) else {
-            return Ok(Next::Replayed(None));
+            return Ok(ReaderStep::Replayed(None));
         };
         self.buffer.put_back(chunk.slice_ref(messages.rest()));
         if let Some(logical) = &mut self.logical
             && let Some(listed) = logical.find(body)
         {
             replication::sent_at(body).into_iter().for_each(|at| self.backlog.sent(at));
-            let signal = logical.append(batch, (&mut self.stream, encoder), listed, None);
-            return signal.map(Next::Replayed);
+            let signal = logical.append(batch, &mut self.stream, encoder, listed, None);
+            return signal.map(ReaderStep::Replayed);
         }
         if let Some(debezium) = encoder.debezium() {
             debezium.observe(body);
         }
         let length = chunk.len() - messages.rest().len();
         chunk.truncate(length);
-        Ok(Next::Chunk(chunk))
+        Ok(ReaderStep::Chunk(chunk))
     }
 
-    /// Continues a replay, which comes before the rest of the chunk, or else returns the chunk.
+    /// Continues the replay of a spooled transaction, if there is one, because it precedes the
+    /// buffered input. Otherwise it returns the next chunk of that input.
     pub fn next(
         &mut self,
         cx: &mut SourceCtx<'_>,
         encoder: &mut RowEncoder,
-        watcher: Option<&mut Snapshots>,
-    ) -> Result<Next, ReadError> {
-        if self.deferred.is_some() {
-            // A message that is half replayed continues once no ack can make room for it, because
-            // nothing else frees its memory.
+        watcher: Option<&mut TableSnapshots>,
+    ) -> Result<ReaderStep, StreamReadError> {
+        if self.deferred_spill_read.is_some() {
+            // If a large message is partly replayed and no ack is pending, continue even without
+            // room. Only finishing the message frees its memory.
             let is_half_read = self.stream.returning().1 >= READ_BYTES as usize / 2;
             let must_continue = is_half_read && cx.batch.producer().in_flight() == 0;
             let is_full = cx.batch.is_blocked() || cx.batch.producer().is_window_full();
-            if let Some(op) = self.deferred.take_if(|_| must_continue || !is_full) {
+            if let Some(op) = self.deferred_spill_read.take_if(|_| must_continue || !is_full) {
                 self.spill(cx, op);
             }
         }
         if !self.stream.has_more() {
             let chunk = self.buffer.take(cx.batch.is_blocked());
             return match chunk {
-                None => Ok(Next::Yield(Polled::Idle)),
-                Some(chunk) if self.logical.is_none() => Ok(Next::Chunk(chunk)),
-                Some(chunk) => self.inspect(&mut cx.batch, encoder, chunk),
+                None => Ok(ReaderStep::Yield(Polled::Idle)),
+                Some(chunk) if self.logical.is_none() => Ok(ReaderStep::Chunk(chunk)),
+                Some(chunk) => self.inspect_next_message(&mut cx.batch, encoder, chunk),
             };
         }
         if self.is_replay_waiting() {
-            return Ok(Next::Yield(Polled::Idle));
+            return Ok(ReaderStep::Yield(Polled::Idle));
         }
         if let Some(sql) = self.stream.question() {
-            self.commit_log_since.get_or_insert(cx.now.mono);
-            return Ok(Next::Query(sql));
+            self.subtransaction_query_since.get_or_insert(cx.now.mono);
+            return Ok(ReaderStep::Query(sql));
         }
-        let Some(item) = self.stream.more().map_err(ReadError::Stream)? else {
+        let Some(item) = self.stream.more().map_err(StreamReadError::Stream)? else {
             let polled = if self.stream.has_more() { Polled::Idle } else { Polled::More };
-            return Ok(Next::Yield(polled));
+            return Ok(ReaderStep::Yield(polled));
         };
         if let Some(snapshots) = watcher {
             snapshots.record(&item);
         }
-        Ok(Next::Replayed(match encode(&mut cx.batch, encoder, item)? {
-            Some(Signal::Spill(op @ Spill::Read { .. })) => {
-                self.deferred = Some(op);
+        Ok(ReaderStep::Replayed(match append_item(&mut cx.batch, encoder, item)? {
+            Some(StreamSignal::Spill(op @ Spill::Read { .. })) => {
+                self.deferred_spill_read = Some(op);
                 None
             }
             signal => signal,
         }))
     }
 
-    /// Appends inserted rows until the batch says to yield, or handles one other message.
+    /// The hot loop: appends consecutive inserted rows until the batch says to yield. It returns
+    /// after handling any other message.
     pub fn read(
         &mut self,
         batch: &mut BatchWriter<'_>,
         encoder: &mut RowEncoder,
         messages: &mut Messages<'_>,
-    ) -> Result<Option<Signal>, ReadError> {
+    ) -> Result<Option<StreamSignal>, StreamReadError> {
         for (_, body) in messages.by_ref().filter(|(tag, _)| *tag == COPY_DATA) {
             if let Some(at) = replication::sent_at(body) {
                 self.backlog.sent(at);
             }
             let Some(row) = self.stream.inserted(body) else {
-                return encode(
+                return append_item(
                     batch,
                     encoder,
-                    self.stream.message(body).map_err(ReadError::Stream)?,
+                    self.stream.message(body).map_err(StreamReadError::Stream)?,
                 );
             };
-            encoder.append(batch, &row, None).map_err(ReadError::Row)?;
+            encoder.append(batch, &row, None).map_err(StreamReadError::Row)?;
             if batch.should_yield() {
                 break;
             }
@@ -288,60 +311,64 @@ impl Reader {
         Ok(None)
     }
 
-    /// Instead of [`Reader::read`] during a snapshot: handles one message, and records its change.
+    /// Replaces [`ReplicationReader::read`] while a table snapshot runs. It handles one message,
+    /// and reports its change to the snapshot, which must not overwrite newer rows.
     #[inline(never)]
-    pub fn read_watched(
+    pub fn read_during_snapshot(
         &mut self,
         batch: &mut BatchWriter<'_>,
-        (encoder, snapshots): (&mut RowEncoder, &mut Snapshots),
+        encoder: &mut RowEncoder,
+        snapshots: &mut TableSnapshots,
         messages: &mut Messages<'_>,
-    ) -> Result<Option<Signal>, ReadError> {
+    ) -> Result<Option<StreamSignal>, StreamReadError> {
         let Some((_, body)) = messages.find(|(tag, _)| *tag == COPY_DATA) else { return Ok(None) };
         if let Some(at) = replication::sent_at(body) {
             self.backlog.sent(at);
         }
-        let item = self.stream.message(body).map_err(ReadError::Stream)?;
+        let item = self.stream.message(body).map_err(StreamReadError::Stream)?;
         snapshots.record(&item);
-        encode(batch, encoder, item)
+        append_item(batch, encoder, item)
     }
 
     fn is_replay_waiting(&self) -> bool {
-        self.spilling.0 > 0 || self.deferred.is_some()
+        self.pending_spills > 0 || self.deferred_spill_read.is_some()
     }
 }
 
-/// Appends the item if it is a row, and returns it otherwise.
+/// Appends the item to the batch if it is a row. Other items are returned as a signal.
 #[inline(never)]
-fn encode(
+fn append_item(
     batch: &mut BatchWriter<'_>,
     encoder: &mut RowEncoder,
     item: Item<'_, '_>,
-) -> Result<Option<Signal>, ReadError> {
+) -> Result<Option<StreamSignal>, StreamReadError> {
     Ok(match item {
         Item::Row(row)
             if row.op == Op::Update
                 && encoder.debezium().is_some()
                 && Debezium::changes_key(&row) =>
         {
-            encoder.replace_key(batch, &row).map(|()| None).map_err(ReadError::Row)?
+            encoder.replace_key(batch, &row).map(|()| None).map_err(StreamReadError::Row)?
         }
         Item::Row(row) => {
-            if encoder.deletes_old && row.op == Op::Update {
-                encoder.delete_old(batch, &row).map_err(ReadError::Row)?;
+            if encoder.deletes_moved_rows && row.op == Op::Update {
+                encoder.delete_old(batch, &row).map_err(StreamReadError::Row)?;
             }
-            encoder.append(batch, &row, None).map(|()| None).map_err(ReadError::Row)?
+            encoder.append(batch, &row, None).map(|()| None).map_err(StreamReadError::Row)?
         }
         Item::TooLarge { row, size } => {
-            encoder.append(batch, &row, Some(size)).map_err(ReadError::Row)?;
-            Some(Signal::Oversized)
+            encoder.append(batch, &row, Some(size)).map_err(StreamReadError::Row)?;
+            Some(StreamSignal::Oversized)
         }
-        Item::TransactionEnd { end_lsn, final_lsn, .. } => {
-            Some(Signal::Commit { final_lsn, end_lsn, has_rows: encoder.last.take().is_some() })
-        }
+        Item::TransactionEnd { end_lsn, final_lsn, .. } => Some(StreamSignal::Commit {
+            final_lsn,
+            end_lsn,
+            has_rows: encoder.last_row.take().is_some(),
+        }),
         Item::Keepalive { wal_end, reply_requested } => {
-            Some(Signal::Keepalive { wal_end, reply_requested })
+            Some(StreamSignal::Keepalive { wal_end, reply_requested })
         }
-        Item::Spill(op) => Some(Signal::Spill(op)),
+        Item::Spill(op) => Some(StreamSignal::Spill(op)),
         Item::Nothing => None,
     })
 }

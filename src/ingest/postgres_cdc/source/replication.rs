@@ -1,18 +1,19 @@
-//! The open replication stream: appends its rows, follows its transactions, and sends the status
-//! updates that let the server release WAL.
+//! Runs the open replication stream: appends its rows, follows its transactions, and sends the
+//! status updates that let the server release WAL.
 //!
-//! An abandon command never ends inside a transaction. If the end is not read yet, the remaining
-//! rows are skipped; the position stays until then, and a crash forgets the command.
+//! An operator's abandon command always covers whole transactions. If the end of the last one has
+//! not been read yet, its remaining rows are skipped as they arrive. The position moves only at its
+//! end, so a crash before that forgets the command.
 
 use bytes::Bytes;
 
 use super::encoder::RowEncoder;
 use super::errors::StreamErrors;
-use super::progress::{Abandonable, Progress};
-use super::reader::{Next, ReadError, Reader, Signal};
-use super::sessions::{Query, Sessions};
-use super::slot::Slot;
-use super::snapshots::Snapshots;
+use super::progress::{Abandonable, WalProgress};
+use super::reader::{ReaderStep, ReplicationReader, StreamReadError, StreamSignal};
+use super::sessions::{CaptureQuery, CaptureSessions};
+use super::slot::SavedSlot;
+use super::snapshots::TableSnapshots;
 use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgCommand;
@@ -30,37 +31,38 @@ use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::status::reason;
 
-/// With this many batches pending, a transaction with a held row no longer gets its own batch.
+/// A transaction with a held row normally ends its batch, so that it can be abandoned alone. It no
+/// longer does when this many batches are pending.
 const MAX_SEPARATE_BATCHES: usize = 1024;
 
-/// The parts of the source that streaming works with.
-pub(super) struct Replication {
-    pub sessions: Sessions,
-    pub slot: Slot,
-    pub progress: Progress,
-    pub reader: Reader,
+/// Everything that a capture needs while its replication stream is open.
+pub(super) struct CaptureStream {
+    pub sessions: CaptureSessions,
+    pub slot: SavedSlot,
+    pub progress: WalProgress,
+    pub reader: ReplicationReader,
     pub encoder: RowEncoder,
     pub errors: StreamErrors,
-    pub snapshots: Snapshots,
+    pub snapshots: TableSnapshots,
     pub shapes: Shapes,
-    /// The batch must end at the next opportunity.
+    /// Whether the open batch must be sealed before the next row is appended.
     pub must_seal: bool,
 }
 
-impl Replication {
-    /// Takes the tables that a set-up has found when the WAL ended at `as_of`. Returns whether what
-    /// is saved of their columns has changed.
+impl CaptureStream {
+    /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
+    /// the column information in the checkpoint has changed.
     pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         self.shapes = Shapes::new(&tables);
         self.snapshots.learn_tables(&self.encoder.rules, &tables);
         self.encoder.learn_tables(tables, as_of, acked)
     }
 
-    /// The server has refused START_REPLICATION, or has ended the stream with an error.
+    /// Classifies the error with which the server refused START_REPLICATION or ended the stream.
     pub fn stream_error(&mut self, error: &ServerError) -> SourceError {
         let change = error.0.where_.as_deref().and_then(change_lsn);
-        let change = change.filter(|_| !self.slot.reads_lines());
-        let skip = SkipTarget::narrowest(self.reader.stream.behind_open(), change);
+        let change = change.filter(|_| !self.slot.uses_test_decoding());
+        let skip = SkipTarget::narrowest(self.reader.stream.lsn_after_open_transaction(), change);
         self.errors.of_server(&self.slot.entry.slot, error, self.progress.received(), skip)
     }
 
@@ -72,7 +74,7 @@ impl Replication {
     }
 
     fn append(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        let is_watched = self.snapshots.is_watching();
+        let is_snapshot_running = self.snapshots.is_watching();
         loop {
             if std::mem::take(&mut self.must_seal) {
                 return Ok(Polled::Seal);
@@ -84,38 +86,43 @@ impl Replication {
                 described.into_iter().for_each(|oid| self.shapes.handle_described(oid));
             }
             if let Some(sql) = self.shapes.question() {
-                self.sessions.query.query_once(cx, Query::Shape, sql);
+                self.sessions.query.query_once(cx, CaptureQuery::Shape, sql);
                 return Ok(Polled::Idle);
             }
-            if is_watched && self.snapshots.append(cx, &mut self.encoder)? {
+            if is_snapshot_running && self.snapshots.append(cx, &mut self.encoder)? {
                 continue;
             }
-            let watcher = is_watched.then_some(&mut self.snapshots);
+            let watcher = is_snapshot_running.then_some(&mut self.snapshots);
             let next = self.reader.next(cx, &mut self.encoder, watcher);
             match next.map_err(|error| self.fail(error))? {
-                Next::Yield(polled) => return Ok(polled),
-                Next::Query(sql) => {
-                    // A query session that is down is dialled again by the slot monitor.
-                    self.sessions.query.query_once(cx, Query::CommitLog, sql);
+                ReaderStep::Yield(polled) => return Ok(polled),
+                ReaderStep::Query(sql) => {
+                    // If the query session is down, the slot monitor reconnects it, and the query
+                    // is sent then.
+                    self.sessions.query.query_once(cx, CaptureQuery::CommitLog, sql);
                     return Ok(Polled::Idle);
                 }
-                Next::Replayed(signal) => self.handle_signal(cx, signal)?,
-                Next::Chunk(chunk) if is_watched => self.read_chunk::<true>(cx, &chunk)?,
-                Next::Chunk(chunk) => self.read_chunk::<false>(cx, &chunk)?,
+                ReaderStep::Replayed(signal) => self.handle_signal(cx, signal)?,
+                ReaderStep::Chunk(chunk) if is_snapshot_running => {
+                    self.read_chunk::<true>(cx, &chunk)?
+                }
+                ReaderStep::Chunk(chunk) => self.read_chunk::<false>(cx, &chunk)?,
             }
         }
     }
 
-    fn read_chunk<const IS_WATCHED: bool>(
+    fn read_chunk<const IS_SNAPSHOT_RUNNING: bool>(
         &mut self,
         cx: &mut SourceCtx<'_>,
         chunk: &Bytes,
     ) -> Result<(), SourceError> {
         let mut messages = Messages::new(chunk);
         while messages.has_next() {
-            let Replication { reader, encoder, snapshots, .. } = self;
-            let read = match IS_WATCHED {
-                true => reader.read_watched(&mut cx.batch, (encoder, snapshots), &mut messages),
+            let CaptureStream { reader, encoder, snapshots, .. } = self;
+            let read = match IS_SNAPSHOT_RUNNING {
+                true => {
+                    reader.read_during_snapshot(&mut cx.batch, encoder, snapshots, &mut messages)
+                }
                 false => reader.read(&mut cx.batch, encoder, &mut messages),
             };
             match read {
@@ -136,20 +143,26 @@ impl Replication {
     pub fn handle_signal(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        signal: Option<Signal>,
+        signal: Option<StreamSignal>,
     ) -> Result<(), SourceError> {
         match signal {
-            Some(Signal::Commit { final_lsn, end_lsn, has_rows }) => {
-                let spans = self.progress.handle_commit(end_lsn, has_rows);
-                if self.encoder.skipped.take_if(|skipped| final_lsn >= *skipped).is_some() {
-                    self.finish_skipping(cx, end_lsn);
+            Some(StreamSignal::Commit { final_lsn, end_lsn, has_rows }) => {
+                let spans_batches = self.progress.handle_commit(end_lsn, has_rows);
+                if self
+                    .encoder
+                    .abandoned_transaction
+                    .take_if(|skipped| final_lsn >= *skipped)
+                    .is_some()
+                {
+                    self.finish_abandon(cx, end_lsn);
                 }
-                // A transaction that spans batches or has a held row ends its batch, so that an
-                // operator can abandon it without the transactions after it.
+                // End the batch after a transaction that spans batches or has a held row, so that
+                // an operator can abandon it without the transactions that follow.
                 let is_held = self.encoder.take_held();
-                self.must_seal = spans || is_held && self.progress.pending() < MAX_SEPARATE_BATCHES;
+                self.must_seal =
+                    spans_batches || is_held && self.progress.pending() < MAX_SEPARATE_BATCHES;
             }
-            Some(Signal::Keepalive { wal_end, reply_requested }) => {
+            Some(StreamSignal::Keepalive { wal_end, reply_requested }) => {
                 self.progress.observe_wal_end(wal_end);
                 let (now, is_between) = (cx.now.mono, self.is_between_transactions());
                 if is_between {
@@ -157,33 +170,35 @@ impl Replication {
                 }
                 if let Some(confirm) = &mut self.progress.confirm {
                     let verdict = confirm.keepalive(now, wal_end, reply_requested, is_between);
-                    self.apply(cx, verdict)?;
+                    self.perform_verdict(cx, verdict)?;
                 }
             }
-            Some(Signal::Spill(op)) => self.reader.spill(cx, op),
-            // The transaction then spans batches, and so ends one too.
-            Some(Signal::Oversized) => self.must_seal = true,
+            Some(StreamSignal::Spill(op)) => self.reader.spill(cx, op),
+            // Seal the batch after an oversized row. Its transaction then spans batches, so its
+            // commit ends a batch too.
+            Some(StreamSignal::Oversized) => self.must_seal = true,
             None => {}
         }
         Ok(())
     }
 
     #[cold]
-    pub fn fail(&mut self, error: ReadError) -> SourceError {
+    pub fn fail(&mut self, error: StreamReadError) -> SourceError {
         match error {
-            ReadError::Row(error) => error,
-            ReadError::Stream(error) => {
+            StreamReadError::Row(error) => error,
+            StreamReadError::Stream(error) => {
                 if let StreamError::Renamed { oid, table, was, lsn } = &error {
                     self.slot.add_tables(&mut self.encoder.new_tables);
-                    if let Some(retry) = self.slot.left_schema(*oid, (was, table), *lsn) {
+                    if let Some(retry) = self.slot.left_schema(*oid, was, table, *lsn) {
                         return retry;
                     }
                     let (schema, name) = table.split_once('.').unwrap_or_default();
                     let now = TableName { schema: schema.into(), name: name.into() };
-                    let (reason, detail) = self.slot.dispute(*oid, &now, &error.to_string());
+                    let (reason, detail) = self.slot.mark_disputed(*oid, &now, &error.to_string());
                     return SourceError::BadMessage(reason, detail);
                 }
-                let skip = SkipTarget::narrowest(self.reader.stream.behind_open(), None);
+                let skip =
+                    SkipTarget::narrowest(self.reader.stream.lsn_after_open_transaction(), None);
                 self.errors.of_message(&error, self.progress.received(), skip)
             }
         }
@@ -194,20 +209,21 @@ impl Replication {
         let Some(verdict) = self.confirm().map(|confirm| confirm.tick(cx.now.mono)) else {
             return Ok(());
         };
-        self.apply(cx, verdict)?;
+        self.perform_verdict(cx, verdict)?;
         cx.actions.extend(self.confirm().map(|confirm| Action::Wake(confirm.wake_at())));
         Ok(())
     }
 
-    /// Lists the tables together with each query of the slot, and continues the snapshots.
+    /// Continues the table snapshots. Whenever the slot is queried, it also queries which tables
+    /// need a snapshot.
     pub fn run_snapshots(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let query = &mut self.sessions.query;
-        if query.outstanding() == Some(&Query::Slot)
+        if query.outstanding() == Some(&CaptureQuery::Slot)
             && let Some(sql) = self.snapshots.tables_sql()
         {
-            query.query_once(cx, Query::Tables, sql);
+            query.query_once(cx, CaptureQuery::Tables, sql);
         }
-        match self.encoder.skipped {
+        match self.encoder.abandoned_transaction {
             Some(_) => Ok(()),
             None => self.snapshots.handle_timeout(cx, query),
         }
@@ -218,9 +234,10 @@ impl Replication {
         self.slot.mark_durable();
         let durable = self.slot.durable();
         match self.confirm().map(|confirm| confirm.durable(cx.now.mono, durable)) {
-            // The timeout at the end of this turn reaches the same verdict and closes the session.
+            // A shutdown needs no action here. `handle_timeout` gets the same verdict at the end of
+            // this turn, and closes the session.
             None | Some(Verdict::CloseForShutdown { .. }) => {}
-            Some(verdict) => drop(self.apply(cx, verdict)),
+            Some(verdict) => drop(self.perform_verdict(cx, verdict)),
         }
     }
 
@@ -236,7 +253,8 @@ impl Replication {
         }
     }
 
-    /// Gives up batches up to the end of a transaction, and records them as a gap.
+    /// Handles an operator's abandon command: gives up the pending batches through the end of a
+    /// transaction, and records them as a gap.
     pub fn abandon(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -255,23 +273,24 @@ impl Replication {
             Abandonable::Unfinished(final_lsn) => {
                 self.progress.discard(self.slot.position());
                 self.snapshots.rewind(cx);
-                self.encoder.skipped = Some(final_lsn);
+                self.encoder.abandoned_transaction = Some(final_lsn);
                 cx.request(Action::Discard);
             }
         }
         Ok(())
     }
 
-    /// Fails the abandon command that waits for the end of its transaction, which is read again.
-    pub fn cancel_skipping(&mut self, cx: &mut SourceCtx<'_>, why: &str) {
-        if self.encoder.skipped.take().is_some() {
+    /// Fails an abandon command that is still waiting for the end of its transaction. That
+    /// transaction will be read again.
+    pub fn cancel_abandon(&mut self, cx: &mut SourceCtx<'_>, why: &str) {
+        if self.encoder.abandoned_transaction.take().is_some() {
             self.progress.rewind(self.slot.position());
             cx.request(Action::Abandoned(Err(why.into())));
         }
     }
 
     #[cold]
-    fn finish_skipping(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
+    fn finish_abandon(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
         self.progress.discard(Position::at(end));
         self.record_abandoned(cx, end);
         self.slot.set_position(Position::at(end));
@@ -280,7 +299,8 @@ impl Replication {
 
     fn record_abandoned(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
         let first = self.slot.position().end_lsn;
-        // The feed counts the loss.
+        // Only add the gap to the checkpoint, because the feed counts the loss when it answers the
+        // command.
         self.slot.add_gap(cx, first, end, "given up by the operator".into());
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
@@ -291,7 +311,8 @@ impl Replication {
         self.reader.stream.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
     }
 
-    /// The status update machine of an open stream, told whether a transaction is half received.
+    /// The state machine that decides status updates, if a stream is open. It is first told whether
+    /// a transaction is partly received.
     fn confirm(&mut self) -> Option<&mut Confirm> {
         let is_inside = !self.is_between_transactions();
         let confirm = self.progress.confirm.as_mut()?;
@@ -299,7 +320,11 @@ impl Replication {
         Some(confirm)
     }
 
-    fn apply(&mut self, cx: &mut SourceCtx<'_>, verdict: Verdict) -> Result<(), SourceError> {
+    fn perform_verdict(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        verdict: Verdict,
+    ) -> Result<(), SourceError> {
         match verdict {
             Verdict::Nothing => {}
             Verdict::Send(status) => self.send_status(cx, status),

@@ -15,59 +15,72 @@ use crate::ingest::postgres_cdc::headroom::Headroom;
 use crate::ingest::postgres_cdc::setup::{Watch, watch_sql};
 use crate::time::Millis;
 
-/// Time between two queries of the slot.
+/// The interval at which the replication slot's state is queried.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
-/// The same after the query session has ended.
+/// The delay before the next query of the slot, after the query session has ended.
 const MONITOR_RETRY: Duration = Duration::from_secs(2);
-/// The same after a refused login, because many of those can lock an account.
-const MONITOR_REFUSED: Duration = Duration::from_secs(900);
-/// Older figures are not shown, because they could wrongly suggest that all is well.
+/// The delay before the next attempt after a refused login. It is long because many failed logins
+/// can lock an account.
+const MONITOR_RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(900);
+/// Figures of the slot that are older than this are not shown, because they could wrongly suggest
+/// that all is well.
 const MONITOR_STALE: Duration = Duration::from_secs(60);
 
-/// What a query is for.
+/// The purpose of a query, which decides who handles its result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Query {
+pub(super) enum CaptureQuery {
     Setup,
     StartReplication,
     Slot,
     TableNames,
     CommitLog,
-    /// Whether a table is still as set-up saw it.
+    /// Checks whether a table still has the definition that set-up saw.
     Shape,
-    /// The tables that get a snapshot.
+    /// Lists the tables that need a snapshot.
     Tables,
-    /// The watermark of the chunk with this number.
+    /// Commits the watermark of the snapshot chunk with this number: a logical message that marks
+    /// the point in the stream at which the chunk may be sent.
     Watermark(u32),
 }
 
-/// One session.
-pub(super) type Session = pg_session::Session<Query>;
+/// A connection to Postgres, with the purposes of its outstanding queries.
+pub(super) type CaptureSession = pg_session::Session<CaptureQuery>;
 
-/// Both sessions.
-pub(super) struct Sessions {
+/// A capture's two connections: one for ordinary queries, and one for replication.
+pub(super) struct CaptureSessions {
     plan: Arc<CapturePlan>,
-    pub query: Session,
-    pub replication: Session,
-    /// The slot's latest figures, and when they arrived.
+    pub query: CaptureSession,
+    pub replication: CaptureSession,
+    /// The result of the latest query of the replication slot, and when it arrived.
     slot: Option<(Watch, Millis)>,
     headroom: Headroom,
     monitor_at: Millis,
     /// When the last query of the slot was sent.
-    asked_at: Millis,
-    /// When the last query that returned the end of the WAL was sent.
+    slot_queried_at: Millis,
+    /// When the latest query that returned the end of the WAL was sent. The lag is known as of that
+    /// time.
     pub wal_end_as_of: Option<Millis>,
 }
 
-impl Sessions {
-    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> Sessions {
-        let [query, replication] = PgConnId::pair(feed).map(Session::new);
-        let (monitor_at, asked_at) = (Millis(0), Millis(0));
+impl CaptureSessions {
+    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> CaptureSessions {
+        let [query, replication] = PgConnId::pair(feed).map(CaptureSession::new);
+        let (monitor_at, slot_queried_at) = (Millis(0), Millis(0));
         let (slot, headroom, wal_end_as_of) = Default::default();
-        Sessions { plan, query, replication, slot, headroom, monitor_at, asked_at, wal_end_as_of }
+        CaptureSessions {
+            plan,
+            query,
+            replication,
+            slot,
+            headroom,
+            monitor_at,
+            slot_queried_at,
+            wal_end_as_of,
+        }
     }
 
-    /// The session of a connection, and whether it is the query session.
-    pub fn of(&mut self, conn: PgConnId) -> (&mut Session, bool) {
+    /// The session that uses this connection, and whether it is the query session.
+    pub fn of(&mut self, conn: PgConnId) -> (&mut CaptureSession, bool) {
         let is_query = conn == self.query.conn;
         (if is_query { &mut self.query } else { &mut self.replication }, is_query)
     }
@@ -93,17 +106,18 @@ impl Sessions {
         self.monitor_at = now + MONITOR_RETRY;
     }
 
-    /// Queries the slot when that is due, followed by the query for the table names, if any.
+    /// Queries the replication slot's state when that is due. It then also runs the catalog query
+    /// that `names` returns, if any.
     pub fn monitor(&mut self, cx: &mut SourceCtx<'_>, names: impl FnOnce() -> Option<String>) {
         if cx.now.mono >= self.monitor_at {
             self.monitor_at = cx.now.mono + MONITOR_INTERVAL;
             match &self.query.state {
                 State::Up(server) if self.query.outstanding().is_none() => {
                     let sql = watch_sql(&self.plan.slot, server.version_num);
-                    self.query.query(cx, Query::Slot, sql);
-                    self.asked_at = cx.now.mono;
+                    self.query.query(cx, CaptureQuery::Slot, sql);
+                    self.slot_queried_at = cx.now.mono;
                     if let Some(sql) = names().filter(|_| !cx.is_idle) {
-                        self.query.query(cx, Query::TableNames, sql);
+                        self.query.query(cx, CaptureQuery::TableNames, sql);
                     }
                 }
                 State::Up(_) if cx.is_idle => self.query.close(cx),
@@ -113,7 +127,8 @@ impl Sessions {
         cx.request(Action::Wake(self.monitor_at));
     }
 
-    /// Takes the slot's figures, and warns when its `wal_status` turns alarming.
+    /// Stores the result of a query of the slot, and warns when its `wal_status` shows that the
+    /// server may remove needed WAL.
     pub fn handle_slot(&mut self, cx: &mut SourceCtx<'_>, slot: Option<Watch>) {
         if let Some(slot) = &slot
             && self.slot.as_ref().is_none_or(|(before, _)| before.wal_status != slot.wal_status)
@@ -123,7 +138,7 @@ impl Sessions {
         }
         if let Some(slot) = &slot {
             self.headroom.record(cx.now.mono, slot);
-            self.wal_end_as_of = Some(self.asked_at);
+            self.wal_end_as_of = Some(self.slot_queried_at);
         }
         self.slot = slot.map(|slot| (slot, cx.now.mono));
         if cx.is_idle {
@@ -131,11 +146,11 @@ impl Sessions {
         }
     }
 
-    /// The monitoring session of an idle source has failed.
+    /// Handles the failure of the session with which a paused or failed source monitors its slot.
     pub fn handle_monitor_error(&mut self, cx: &mut SourceCtx<'_>, cause: &PgConnError) {
         if matches!(cause, PgConnError::Login { .. }) && cause.is_final() {
             cx.warn(format!("the slot cannot be monitored at the moment: {cause}"));
-            self.monitor_at = cx.now.mono + MONITOR_REFUSED;
+            self.monitor_at = cx.now.mono + MONITOR_RETRY_AFTER_REFUSAL;
         }
     }
 
@@ -144,7 +159,7 @@ impl Sessions {
         self.headroom.estimate(&self.slot(now)?)
     }
 
-    /// The slot's figures, if they are recent.
+    /// The result of the latest query of the slot, unless it is older than [`MONITOR_STALE`].
     pub fn slot(&self, now: Millis) -> Option<Watch> {
         self.slot.clone().filter(|(_, at)| now <= *at + MONITOR_STALE).map(|(slot, _)| slot)
     }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use hashbrown::HashSet;
 
-use super::progress::Progress;
-use crate::batch::{Custody, KnownTable};
+use super::progress::WalProgress;
+use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{CapturePlan, Decoder, TableName, Tables};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres::errors::{disconnected, refused};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres_cdc::membership::Membership;
-use crate::ingest::postgres_cdc::partitions::Partitions;
-use crate::ingest::postgres_cdc::schemas::{Roster, Selection};
+use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::partitions::TablePartitions;
+use crate::ingest::postgres_cdc::schemas::{SchemaRoster, SchemaSelection};
 use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::source::SourceError;
@@ -29,38 +29,43 @@ use crate::status::advice::with_fix;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 
-/// The source's checkpoint, as it is kept up to date.
-pub(super) struct Slot {
+/// The capture's saved state for its replication slot. It is updated as batches are acked, and
+/// copied into each checkpoint.
+pub(super) struct SavedSlot {
     plan: Arc<CapturePlan>,
     pub entry: CaptureState,
-    membership: Membership,
-    roster: Roster,
-    partitions: Partitions,
-    /// The end of the WAL at the latest set-up.
-    set_up_at: Lsn,
-    /// The latest survey found that a configured schema was renamed.
+    membership: PublicationMembers,
+    roster: SchemaRoster,
+    partitions: TablePartitions,
+    /// The end of the server's WAL when set-up last ran.
+    setup_wal_end: Lsn,
+    /// Whether the latest catalog query found that a schema in `tables` was renamed.
     has_renamed_schema: bool,
-    /// The previous query found the publication empty.
+    /// Whether the previous catalog query found the publication empty.
     was_empty: bool,
-    /// The entry has a position: it was saved before, or set-up has found the start.
+    /// Whether `entry` has a position, either from the state file or from set-up.
     has_position: bool,
-    /// The operator accepts missing changes, at the first set-up only.
+    /// Whether the operator has accepted missing changes with `--accept-gap`. It applies to the
+    /// first set-up only.
     accept_gap: bool,
-    /// Iggy's connector has read the slot, so it must exist even without a position.
+    /// Whether the slot was taken over from Iggy's connector. It must then exist even though there
+    /// is no saved position.
     pub is_imported: bool,
-    /// `failover = true`.
+    /// Whether `failover = true`, so that the slot is synchronized to standbys.
     pub is_failover: bool,
-    /// That of the group which shares the capture.
+    /// The lease of the group of daemons that shares this capture, if there is one.
     pub lease: Option<std::time::Duration>,
-    /// The standby for which the server holds the open stream back.
+    /// Set while the server delays the stream until a standby has received the WAL. The finding
+    /// names that standby.
     pub awaited_standby: Option<Finding>,
-    /// The end LSN in the latest checkpoint, and in the one on disk.
-    saving: Lsn,
+    /// The end LSN in the latest checkpoint, which may not be on disk yet.
+    checkpoint_lsn: Lsn,
+    /// The end LSN in the checkpoint that is on disk.
     durable: Lsn,
 }
 
-impl Slot {
-    pub fn new(plan: Arc<CapturePlan>, saved: Option<CaptureState>, accept_gap: bool) -> Slot {
+impl SavedSlot {
+    pub fn new(plan: Arc<CapturePlan>, saved: Option<CaptureState>, accept_gap: bool) -> SavedSlot {
         let has_position = saved.is_some();
         let mut entry = saved.unwrap_or_else(|| CaptureState {
             slot: plan.slot.clone(),
@@ -70,16 +75,16 @@ impl Slot {
             ..CaptureState::default()
         });
         let durable = Lsn(entry.end_lsn);
-        let membership = Membership::take(&mut entry.tables);
-        let roster = Roster::take(&mut entry.tables);
-        let partitions = Partitions::take(&mut entry.tables);
-        Slot {
+        let membership = PublicationMembers::take(&mut entry.tables);
+        let roster = SchemaRoster::take(&mut entry.tables);
+        let partitions = TablePartitions::take(&mut entry.tables);
+        SavedSlot {
             plan,
             entry,
             membership,
             roster,
             partitions,
-            set_up_at: Lsn::INVALID,
+            setup_wal_end: Lsn::INVALID,
             has_renamed_schema: false,
             was_empty: false,
             has_position,
@@ -88,7 +93,7 @@ impl Slot {
             is_failover: false,
             lease: None,
             awaited_standby: None,
-            saving: durable,
+            checkpoint_lsn: durable,
             durable,
         }
     }
@@ -111,16 +116,16 @@ impl Slot {
     }
 
     pub fn checkpoint(&mut self) -> CaptureState {
-        self.saving = Lsn(self.entry.end_lsn);
+        self.checkpoint_lsn = Lsn(self.entry.end_lsn);
         let mut entry = self.entry.clone().consistent();
         entry.tables.extend(self.membership.saved().chain(self.roster.saved()));
         entry.tables.extend(self.partitions.saved());
         entry
     }
 
-    /// The latest checkpoint is on disk.
+    /// Records that the latest checkpoint has been saved.
     pub fn mark_durable(&mut self) {
-        self.durable = self.saving;
+        self.durable = self.checkpoint_lsn;
     }
 
     pub fn durable(&self) -> Lsn {
@@ -146,8 +151,8 @@ impl Slot {
         });
     }
 
-    /// `test_decoding` names tables and does not report their OIDs.
-    pub fn reads_lines(&self) -> bool {
+    /// Whether the decoder is `test_decoding`, whose text lines name tables but lack their OIDs.
+    pub fn uses_test_decoding(&self) -> bool {
         self.plan.decoder == Decoder::TestDecoding
     }
 
@@ -168,35 +173,39 @@ impl Slot {
         }
     }
 
-    /// Whether the slot continues at `from`, the acked position when this set-up began.
+    /// Whether the stream continues without a break: on the same server, without a gap, and at
+    /// `from`, which was the acked position when this set-up began.
     pub fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
         self.entry.system_id == done.system_id && done.start_at == from && done.gap.is_none()
     }
 
-    /// Whether an LSN that was read earlier is certain to mean the same in the server's log.
-    pub fn has_lsn(&self, done: &SetupDone, from: Lsn, lsn: Lsn) -> bool {
+    /// Whether an `lsn` that was read before this set-up certainly refers to the same WAL record on
+    /// the server.
+    pub fn has_same_wal_at(&self, done: &SetupDone, from: Lsn, lsn: Lsn) -> bool {
         self.continues(done, from) && done.timeline == self.entry.timeline && lsn <= done.wal_end
     }
 
-    /// Adopts the result of a set-up that began with the position `from`; acks may have moved it
-    /// since. Returns whether the entry must be saved before anything is read.
+    /// Adopts the result of a set-up. `from` is the acked position when set-up began; acks may have
+    /// moved it since. Returns whether the entry must be saved before anything is read.
     pub fn reconcile(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        progress: &mut Progress,
-        (done, from): (&SetupDone, Lsn),
+        progress: &mut WalProgress,
+        done: &SetupDone,
+        from: Lsn,
     ) -> Result<bool, SourceError> {
         let is_new_epoch = self.has_position && !self.continues(done, from);
         let is_reset = is_new_epoch || !self.has_position;
         if !is_reset {
-            self.follow_timeline(cx, progress, done)?;
+            self.discard_beyond_fork(cx, progress, done)?;
         }
         if let Some(gap) = &done.gap {
             self.record_accepted_gap(cx, gap);
         }
-        (self.set_up_at, self.has_renamed_schema) = (done.wal_end, false);
+        self.setup_wal_end = done.wal_end;
+        self.has_renamed_schema = false;
         if done.slot_created || self.plan.tables.schemas().next().is_none() {
-            self.roster = Roster::default();
+            self.roster = SchemaRoster::default();
         }
         let has_other_tables = self.review_tables(cx, done) | self.release_members(cx, done);
         if is_new_epoch {
@@ -208,7 +217,8 @@ impl Slot {
         }
         self.warn_of_renumbering(cx);
         let (entry, decoder) = (&mut self.entry, self.plan.decoder.as_str());
-        // A row count that another configuration made is not valid for this one.
+        // Forget the position inside a transaction if the configuration has changed, because other
+        // settings number the rows differently.
         entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);
         let has_changed = is_reset
             || has_other_tables
@@ -216,33 +226,41 @@ impl Slot {
             || entry.clean_stop
             || entry.publication != self.plan.publication
             || entry.decoder != decoder;
-        (entry.system_id, entry.timeline, entry.clean_stop) =
-            (done.system_id, done.timeline, false);
-        (entry.publication, entry.decoder) = (self.plan.publication.clone(), decoder.to_owned());
-        (self.has_position, self.accept_gap, self.awaited_standby) = (true, false, None);
+        entry.system_id = done.system_id;
+        entry.timeline = done.timeline;
+        entry.clean_stop = false;
+        entry.publication = self.plan.publication.clone();
+        entry.decoder = decoder.to_owned();
+        self.has_position = true;
+        self.accept_gap = false;
+        self.awaited_standby = None;
         Ok(has_changed)
     }
 
-    /// A publication that was created again is first noticed by its members, and then by a stream
-    /// that fails. That is one gap.
+    /// Records a gap that the operator has accepted. A recreated publication is noticed twice,
+    /// first by its changed members and then by a failing stream, so overlapping gaps are merged
+    /// into one.
     fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
         let is_same = |saved: &mut LsnGap| is_publication_gap(saved) && saved.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
         if let Some(earlier) = self.entry.gaps.pop_if(is_same) {
             self.entry.counters.gaps = self.entry.counters.gaps.saturating_sub(1);
-            (first, last) = (first.min(Lsn(earlier.first)), last.max(Lsn(earlier.last)));
+            first = first.min(Lsn(earlier.first));
+            last = last.max(Lsn(earlier.last));
         }
         self.record_gap(cx, first, last, gap.why.clone());
     }
 
-    /// Forgets the missing members that the operator accepts, and all members of a publication that
-    /// is no longer read or whose slot is new. Returns whether a gap was recorded.
+    /// Stops tracking the tables that have left the publication, if the operator accepts their
+    /// loss. It forgets all members if the publication was replaced or the slot is new. Returns
+    /// whether a gap was recorded.
     fn release_members(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
-        let is_replaced = self.entry.publication != self.plan.publication || self.reads_lines();
+        let is_replaced =
+            self.entry.publication != self.plan.publication || self.uses_test_decoding();
         let may_release = (self.accept_gap || is_replaced) && done.gap.is_none();
         let gap = may_release.then(|| self.membership.release(done.wal_end)).flatten();
         if is_replaced || done.slot_created {
-            self.membership = Membership::default();
+            self.membership = PublicationMembers::default();
         }
         gap.map(|(first, last, why)| self.record_gap(cx, first, last, why)).is_some()
     }
@@ -251,64 +269,65 @@ impl Slot {
     pub fn catalog_sql(&self) -> Option<String> {
         let names = self.names().sql(&self.entry.tables);
         let by_schema = lineage::by_schema(&self.entry.tables, &self.plan.tables);
-        let survey = self.selection().sql(self.roster.oids().chain(by_schema));
-        if self.reads_lines() && survey.is_none() {
+        let inventory = self.selection().sql(self.roster.oids().chain(by_schema));
+        if self.uses_test_decoding() && inventory.is_none() {
             return names;
         }
-        let members = (!self.reads_lines()).then(|| self.membership.sql(&self.plan.publication));
-        let partitions = (!self.reads_lines()).then(|| Partitions::sql(&self.plan.publication));
+        let members =
+            (!self.uses_test_decoding()).then(|| self.membership.sql(&self.plan.publication));
+        let partitions =
+            (!self.uses_test_decoding()).then(|| TablePartitions::sql(&self.plan.publication));
         let statements: Vec<String> =
-            [members, partitions, survey, names].into_iter().flatten().collect();
+            [members, partitions, inventory, names].into_iter().flatten().collect();
         Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
     }
 
-    fn selection(&self) -> Selection<'_> {
+    fn selection(&self) -> SchemaSelection<'_> {
         let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
-        Selection { tables, decoder: *decoder, publication }
+        SchemaSelection { tables, decoder: *decoder, publication }
     }
 
-    /// Reports the tables that have left or joined the configured schemas. Returns what keeps a
-    /// whole schema from being captured.
+    /// Reports the tables that have left or joined the configured schemas. Returns the finding that
+    /// prevents a whole schema from being captured, if there is one.
     fn review_schemas(
         &mut self,
         cx: &mut SourceCtx<'_>,
         rows: &[Rows],
     ) -> Result<Option<Finding>, Finding> {
-        let Some(survey) = self.selection().read(rows)? else { return Ok(None) };
+        let Some(inventory) = self.selection().read(rows)? else { return Ok(None) };
         let position = Lsn(self.entry.end_lsn);
-        let changes = self.roster.review(&survey, &self.plan.tables, position);
-        changes.warnings.iter().for_each(|it| cx.warn(format!("{}: {it}", it.code)));
+        let changes = self.roster.review(&inventory, &self.plan.tables, position);
+        changes.warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
         if let Some((first, last, why)) = changes.gap {
             self.record_gap(cx, first, last, why);
         }
-        // What set-up decided about a table is needed until the stream has passed that point.
-        if position >= self.set_up_at {
-            lineage::forget_dropped(&mut self.entry.tables, &self.plan.tables, &survey);
+        // Forget dropped tables only when the stream has passed the point of set-up, because their
+        // earlier changes may still arrive.
+        if position >= self.setup_wal_end {
+            lineage::forget_dropped(&mut self.entry.tables, &self.plan.tables, &inventory);
         }
         if changes.must_save {
             cx.request(Action::Save);
         }
-        let mut missing = survey.schemas.iter().filter(|schema| schema.oid.is_none());
-        self.has_renamed_schema =
-            missing.clone().any(|it| survey.successor(&it.name, &self.entry.tables).is_some());
+        let mut missing = inventory.schemas.iter().filter(|schema| schema.oid.is_none());
+        self.has_renamed_schema = missing
+            .clone()
+            .any(|schema| inventory.successor(&schema.name, &self.entry.tables).is_some());
         let missing = missing.find_map(|schema| schema.missing(Level::Wait));
-        Ok(survey.unpublished(&self.plan.publication).or(missing))
+        Ok(inventory.unpublished(&self.plan.publication).or(missing))
     }
 
-    /// A row of a table that was captured by its schema has another name. Only the catalog shows
-    /// whether the table has left or the schema was renamed, so set-up runs again.
-    pub fn left_schema(
-        &mut self,
-        oid: u32,
-        (was, now): (&str, &str),
-        lsn: Lsn,
-    ) -> Option<SourceError> {
+    /// Handles a row that arrives under a new name, if its table was captured through a pattern
+    /// such as `sales.*`. Only the catalog shows whether the table has left the schema or the
+    /// schema was renamed, so it returns an error that runs set-up again.
+    pub fn left_schema(&mut self, oid: u32, was: &str, now: &str, lsn: Lsn) -> Option<SourceError> {
         let name_in = |schema: &str| {
             let entry = TableName::of_schema(schema).to_string();
             Some((schema.to_owned(), was.strip_prefix(entry.strip_suffix('*')?)?.to_owned()))
         };
         let (schema, name) = self.plan.tables.schemas().find_map(name_in)?;
-        let table = KnownTable { oid, schema, name, since: lsn.0, custody: Custody::Captured };
+        let table =
+            KnownTable { oid, schema, name, since: lsn.0, custody: CaptureStatus::Captured };
         self.add_tables(&mut vec![table]);
         let detail = format!(
             "changes of {was} arrive under the name {now}; the capture queries its schema again"
@@ -316,23 +335,24 @@ impl Slot {
         Some(SourceError::Retry(reason::CAPTURE_WAITING, detail))
     }
 
-    /// Records a gap for the members that have returned, and reports those that are missing.
+    /// Compares the publication's tables with the previous query. It reports those that are
+    /// missing, and records a gap for those that have returned.
     pub fn review_members(&mut self, cx: &mut SourceCtx<'_>, rows: &[Rows]) -> Result<(), Finding> {
         let of_schemas = self.review_schemas(cx, rows)?;
         if let Some(warnings) = self.partitions.review(rows, &self.plan.tables)? {
-            warnings.iter().for_each(|it| cx.warn(format!("{}: {it}", it.code)));
+            warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
             cx.request(Action::Save);
         }
         let CapturePlan { publication, tables, .. } = &*self.plan;
-        let review =
-            self.membership.review(rows, (publication, tables), Lsn(self.entry.end_lsn))?;
+        let review = self.membership.review(rows, publication, tables, Lsn(self.entry.end_lsn))?;
         let empty = reason::PUBLICATION_EMPTY;
-        let is_empty = review.finding.as_ref().is_some_and(|it| it.code == empty.code);
-        // The last rows of listed tables that were dropped may still be on their way.
+        let is_empty = review.finding.as_ref().is_some_and(|finding| finding.code == empty.code);
+        // Report an empty publication only at the second query in a row, because the last rows of
+        // dropped tables may still be in the stream.
         let is_early = !std::mem::replace(&mut self.was_empty, is_empty) && *tables != Tables::All;
         let (reason, detail) = match of_schemas.or(review.finding.filter(|_| !is_early)) {
-            Some(it) if it.code == empty.code => it.condition(empty),
-            Some(it) => it.condition(reason::TABLE_UNPUBLISHED),
+            Some(finding) if finding.code == empty.code => finding.condition(empty),
+            Some(finding) => finding.condition(reason::TABLE_UNPUBLISHED),
             None => self.streaming_condition(),
         };
         cx.request(Action::Report(reason, detail));
@@ -345,7 +365,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Reports that the open stream begins or ceases to wait for a standby.
+    /// Updates the status when the server starts or stops delaying the stream for a standby.
     pub fn review_standbys(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
         if self.awaited_standby != awaited {
             self.awaited_standby = awaited;
@@ -361,24 +381,24 @@ impl Slot {
         }
     }
 
-    /// Why a session could not be opened, or has ended.
+    /// Classifies the error with which a session failed to open, or ended.
     pub fn disconnected(&self, cause: &PgConnError) -> SourceError {
         let standby = failover::of_connection(&self.plan.postgres, cause);
         standby.filter(|_| self.is_failover).map_or_else(|| disconnected(cause), refused)
     }
 
     /// Drops the batches that are not acked, so that they are read again.
-    pub fn discard(&self, cx: &mut SourceCtx<'_>, progress: &mut Progress) {
+    pub fn discard(&self, cx: &mut SourceCtx<'_>, progress: &mut WalProgress) {
         progress.rewind(self.position());
         cx.request(Action::Discard);
     }
 
-    /// Discards what was read beyond the history that a promoted or restored server shares with
-    /// the previous one. Set-up judges only the saved position, not the batches in flight.
-    fn follow_timeline(
+    /// Discards what was read beyond the point where the WAL of a promoted or restored server
+    /// diverges. Set-up validates only the saved position, and not the batches in flight.
+    fn discard_beyond_fork(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        progress: &mut Progress,
+        progress: &mut WalProgress,
         done: &SetupDone,
     ) -> Result<(), SourceError> {
         let (timeline, position) = (self.entry.timeline, self.position());
@@ -391,8 +411,9 @@ impl Slot {
             );
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
         }
-        // test_decoding identifies a commit by its end, which may be the end of the log.
-        let reach = Lsn(end.0.saturating_add(u64::from(self.reads_lines())));
+        // test_decoding identifies a commit by the end of its record, which may equal the end of
+        // the shared WAL, so allow one byte more.
+        let reach = Lsn(end.0.saturating_add(u64::from(self.uses_test_decoding())));
         if !position.lies_before(reach) {
             self.entry.unfinished = None;
         }
@@ -413,12 +434,13 @@ impl Slot {
         Ok(())
     }
 
-    /// A message id contains the row's number within its transaction, and another publication may
-    /// send other rows of that transaction.
+    /// Warns that repeated rows may get new message ids after a change of the publication. An id
+    /// contains the row's ordinal in its transaction, and another publication may send other rows
+    /// of that transaction.
     fn warn_of_renumbering(&self, cx: &mut SourceCtx<'_>) {
         let (was, now) = (&self.entry.publication, &self.plan.publication);
         let repeats = !self.entry.clean_stop || self.entry.unfinished.is_some();
-        if repeats && was != now && !self.reads_lines() {
+        if repeats && was != now && !self.uses_test_decoding() {
             cx.warn(format!(
                 "publication_changed: rows after {} may have been sent through publication \
                  {was:?}, and {now:?} can give them other message ids; consumers must not \
@@ -435,7 +457,7 @@ impl Slot {
         producer.remember(tables.map(|table| ((table.schema, table.name), table.columns)));
     }
 
-    /// Copies the router's routing columns into the entry.
+    /// Copies the router's routing columns into the saved state.
     pub fn store_routes(&mut self, producer: &Producer) {
         let tables = producer.routed().take(MAX_ROUTED).map(|((schema, name), columns)| {
             RoutedTable { schema: schema.clone(), name: name.clone(), columns }
@@ -443,15 +465,16 @@ impl Slot {
         self.entry.routed = tables.collect();
     }
 
-    /// Records tables that had rows, or that have taken a configured name.
+    /// Moves `tables` into the saved list of known tables. They are tables that had rows, or that
+    /// have taken a configured name.
     pub fn add_tables(&mut self, tables: &mut Vec<KnownTable>) {
         for table in tables.drain(..) {
             lineage::meet(&mut self.entry.tables, &self.plan.tables, table);
         }
     }
 
-    /// Records the tables that set-up found, and releases those that the operator accepts to
-    /// miss. Returns whether anything changed.
+    /// Records the tables that set-up found, and stops tracking the renamed ones whose loss the
+    /// operator accepts. Returns whether the saved list has changed.
     fn review_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let before = self.entry.tables.clone();
         lineage::review(&mut self.entry.tables, &self.plan.tables, &done.facts, self.durable);
@@ -459,38 +482,46 @@ impl Slot {
             let now = done.facts.iter().find(|fact| fact.oid == was.oid);
             let renamed = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));
             let is_left_out = match (was.custody, now) {
-                (Custody::Disputed, None) => self.release(was),
-                // The table has its name back, and its lines under the other name were not matched.
-                (Custody::Disputed, Some(_)) => renamed.is_none() && self.reads_lines(),
+                (CaptureStatus::Disputed, None) => self.release(was),
+                // The table has its old name again, but test_decoding's lines under the other name
+                // were not captured.
+                (CaptureStatus::Disputed, Some(_)) => {
+                    renamed.is_none() && self.uses_test_decoding()
+                }
                 _ => false,
             };
             if is_left_out {
                 let why = format!("rows of what was {}.{}, under any name", was.schema, was.name);
                 self.record_gap(cx, done.start_at, done.wal_end, why);
             }
-            // A schema has its tables under any name.
+            // A table that is renamed within a captured schema is still captured, and needs no
+            // handling.
             let is_moved =
                 |schema: &str| schema != was.schema || !self.plan.tables.has_schema(schema);
             let renamed = renamed.filter(|now| is_moved(&now.schema));
-            if let (Custody::Captured | Custody::Disputed, Some(now)) = (was.custody, renamed) {
+            if let (CaptureStatus::Captured | CaptureStatus::Disputed, Some(now)) =
+                (was.custody, renamed)
+            {
                 self.handle_rename(cx, was, &now.schema, &now.name);
             }
         }
         before != self.entry.tables
     }
 
-    /// Whether a disputed table is released: by `--accept-gap`, or by leaving the configuration.
+    /// Whether the loss of a renamed table is accepted, either by `--accept-gap` or by its removal
+    /// from the configuration. In the first case it marks the table as released.
     fn release(&mut self, was: &KnownTable) -> bool {
         match self.entry.tables.iter_mut().find(|table| *table == was) {
             Some(table) if self.accept_gap => {
-                table.custody = Custody::Released;
+                table.custody = CaptureStatus::Released;
                 true
             }
             kept => kept.is_none(),
         }
     }
 
-    /// A table is captured under a new name, and must keep the routing columns that it had.
+    /// Handles a table that is now captured under a new name. It must keep the routing columns that
+    /// it had under the old one.
     fn handle_rename(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -505,7 +536,7 @@ impl Slot {
         producer.remember(has);
         self.store_routes(producer);
         let text = format!("{}.{} is captured as {schema}.{name} now", was.schema, was.name);
-        match self.reads_lines() {
+        match self.uses_test_decoding() {
             true => cx.warn(format!(
                 "{text}; test_decoding skipped the earlier changes under that name: unless the \
                  daemon was stopped for the rename, copy those rows by hand"
@@ -514,11 +545,12 @@ impl Slot {
         }
     }
 
-    /// Marks a table whose new name is not configured, and returns why the source stops.
-    pub fn dispute(&mut self, oid: u32, now: &TableName, seen: &str) -> (Reason, String) {
+    /// Marks a table as disputed, because it was renamed to a name that `tables` does not include.
+    /// Returns the reason and the advice with which the source stops.
+    pub fn mark_disputed(&mut self, oid: u32, now: &TableName, seen: &str) -> (Reason, String) {
         for table in &mut self.entry.tables {
-            if table.oid == oid && table.custody == Custody::Captured {
-                table.custody = Custody::Disputed;
+            if table.oid == oid && table.custody == CaptureStatus::Captured {
+                table.custody = CaptureStatus::Disputed;
             }
         }
         let known = &self.entry.tables;
@@ -526,8 +558,8 @@ impl Slot {
             return (reason::TABLE_RENAMED, seen.to_owned());
         };
         let was = TableName { schema: known[at].schema.clone(), name: known[at].name.clone() };
-        let has_heir = known[at + 1..].iter().any(|table| was.is(&table.schema, &table.name));
-        let fix = fixes::renamed(&self.plan.tables, (&was, now), has_heir);
+        let is_name_reused = known[at + 1..].iter().any(|table| was.is(&table.schema, &table.name));
+        let fix = fixes::renamed(&self.plan.tables, &was, now, is_name_reused);
         with_fix(reason::TABLE_RENAMED, seen, &fix)
     }
 
@@ -536,24 +568,29 @@ impl Slot {
         Names { tables, decoder: *decoder, publication }
     }
 
-    /// The tables that have taken a configured name since set-up.
-    pub fn new_holders(&self, rows: &[Rows], wal_end: Lsn) -> Result<Vec<KnownTable>, Finding> {
+    /// The tables that have been created or renamed to a configured name since set-up.
+    pub fn tables_with_configured_name(
+        &self,
+        rows: &[Rows],
+        wal_end: Lsn,
+    ) -> Result<Vec<KnownTable>, Finding> {
         let known: HashSet<u32> = self.entry.tables.iter().map(|table| table.oid).collect();
         let mut holders = Names::holders(rows, wal_end)?;
         holders.retain(|holder| !known.contains(&holder.oid));
         Ok(holders)
     }
 
-    /// Stops for a disputed table that the name query no longer finds. The table is dropped, and
-    /// its lines may still arrive. A renamed schema is left to set-up, which refuses it.
+    /// Stops the source if a disputed table has been dropped, because test_decoding's lines for it
+    /// may still arrive. If a schema was renamed, it runs set-up again, which refuses that.
     pub fn check_dropped(&self) -> Result<(), SourceError> {
         if self.has_renamed_schema {
             let detail = "a schema in `tables` was renamed; the capture queries the catalog again"
                 .to_owned();
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
         }
-        let disputed = self.entry.tables.iter().find(|table| table.custody == Custody::Disputed);
-        disputed.filter(|_| self.reads_lines()).map_or(
+        let disputed =
+            self.entry.tables.iter().find(|table| table.custody == CaptureStatus::Disputed);
+        disputed.filter(|_| self.uses_test_decoding()).map_or(
             Ok(()),
             |KnownTable { schema, name, .. }| {
                 let detail = format!("{schema}.{name} was renamed, and has since been dropped");

@@ -1,8 +1,8 @@
 //! Runs the [snapshots](crate::ingest::postgres_cdc::snapshot) of a capture, one table at a time,
 //! on a session that exists only while a table is due.
 //!
-//! A failure costs at most the rest of a chunk: the [`Scan`] is dropped with its session, and the
-//! next one continues at the cursor. Nothing here stops or delays the stream.
+//! A failure costs at most the rest of a chunk: the [`SnapshotScan`] is dropped with its session,
+//! and the next one continues at the cursor. Nothing here stops or delays the stream.
 
 mod chunk;
 mod scan;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use hashbrown::HashMap;
 
-use self::scan::{Interruption, Links, Purpose, Scan};
+use self::scan::{Links, ScanEnd, SnapshotQuery, SnapshotScan};
 use super::encoder::RowEncoder;
-use super::sessions::Session;
-use super::{Answer, Outcome};
+use super::sessions::CaptureSession;
+use super::{CaptureResult, QueryResult};
 use crate::batch::FeedId;
 use crate::config::{CaptureOptions, CapturePlan, ColumnFilter, ColumnRules, Decoder, TableName};
 use crate::ingest::io::{Action, SourceCtx};
@@ -42,7 +42,7 @@ const BLOCKED_TOGETHER: usize = 32;
 const RESUME: Duration = Duration::from_millis(100);
 
 /// The snapshots of one capture.
-pub(super) struct Snapshots {
+pub(super) struct TableSnapshots {
     plan: Arc<CapturePlan>,
     pub queue: Queue,
     /// The tables that get no initial snapshot.
@@ -52,8 +52,8 @@ pub(super) struct Snapshots {
     filters: HashMap<TableName, ColumnFilter>,
     /// The table of the chunk that has just begun, until the caller takes it.
     pub begun: Option<u32>,
-    session: pg_session::Session<Purpose>,
-    scan: Option<Box<Scan>>,
+    session: pg_session::Session<SnapshotQuery>,
+    scan: Option<Box<SnapshotScan>>,
     /// The table that was read last, by its id in the queue.
     current: Option<u64>,
     /// The server's version and whether values are binary, while a stream is open.
@@ -72,9 +72,9 @@ pub(super) struct Snapshots {
     had_credit: bool,
 }
 
-impl Snapshots {
-    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> Snapshots {
-        Snapshots {
+impl TableSnapshots {
+    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> TableSnapshots {
+        TableSnapshots {
             plan,
             queue: Queue::default(),
             excluded: Vec::new(),
@@ -165,8 +165,8 @@ impl Snapshots {
         self.queue.wants_tables().then(|| catalog::tables_sql(publication(&self.plan)))
     }
 
-    /// Takes the answer to [`Snapshots::tables_sql`]. After an error, the next answer will do.
-    pub fn handle_tables(&mut self, cx: &mut SourceCtx<'_>, answer: Answer) {
+    /// Takes the answer to [`TableSnapshots::tables_sql`]. After an error, the next answer will do.
+    pub fn handle_tables(&mut self, cx: &mut SourceCtx<'_>, answer: QueryResult) {
         let Some(mut tables) = answer.ok().and_then(|rows| catalog::read_tables(&rows).ok()) else {
             return;
         };
@@ -187,7 +187,7 @@ impl Snapshots {
         }
     }
 
-    /// Whether delivered changes must pass through [`Snapshots::record`].
+    /// Whether delivered changes must pass through [`TableSnapshots::record`].
     pub fn is_watching(&self) -> bool {
         self.scan.is_some() || self.queue.has_begun()
     }
@@ -248,7 +248,7 @@ impl Snapshots {
         }
     }
 
-    /// Takes the credit if [`Snapshots::input`] wanted it for a chunk, and says so.
+    /// Takes the credit if [`TableSnapshots::input`] wanted it for a chunk, and says so.
     pub fn take_credit(&mut self, cx: &mut SourceCtx<'_>, stream: &Input) -> bool {
         let Some(scan) = &mut self.scan else { return false };
         self.had_credit = true;
@@ -264,14 +264,14 @@ impl Snapshots {
         &mut self,
         cx: &mut SourceCtx<'_>,
         event: PgEvent,
-        (query, encoder): (&mut Session, &mut RowEncoder),
-    ) -> Outcome {
+        (query, encoder): (&mut CaptureSession, &mut RowEncoder),
+    ) -> CaptureResult {
         match event {
             PgEvent::Down(cause) => {
                 let is_unexpected = !self.session.is_closed();
                 self.session.handle_down();
                 if is_unexpected {
-                    self.interrupt(cx, Interruption::Failed(format!("session: {cause}")));
+                    self.interrupt(cx, ScanEnd::Failed(format!("session: {cause}")));
                 }
             }
             _ if self.session.is_closed() => {}
@@ -279,20 +279,25 @@ impl Snapshots {
                 let encoding = server.parameters.get("server_encoding");
                 let settings = sql::settings(encoding.is_some_and(|it| it == "SQL_ASCII"));
                 self.session.handle_up(server);
-                self.session.query(cx, Purpose::Settings, settings);
-                self.session.query(cx, Purpose::ConnectionCheck, sql::CONNECTION_CHECK.to_owned());
+                self.session.query(cx, SnapshotQuery::Settings, settings);
+                self.session.query(
+                    cx,
+                    SnapshotQuery::ConnectionCheck,
+                    sql::CONNECTION_CHECK.to_owned(),
+                );
             }
             PgEvent::Answer(answer) => match (self.session.answered(), answer) {
-                (Some(Purpose::Settings), Err(error)) if money::is_unusable_locale(&error) => {}
-                (Some(Purpose::ConnectionCheck), _) => {}
-                (_, Err(error)) => self.interrupt(cx, Interruption::of_error(&error)),
-                (None | Some(Purpose::Settings | Purpose::End), _) => {}
+                (Some(SnapshotQuery::Settings), Err(error))
+                    if money::is_unusable_locale(&error) => {}
+                (Some(SnapshotQuery::ConnectionCheck), _) => {}
+                (_, Err(error)) => self.interrupt(cx, ScanEnd::of_error(&error)),
+                (None | Some(SnapshotQuery::Settings | SnapshotQuery::End), _) => {}
                 (Some(purpose), Ok(rows)) => {
                     self.with_scan(cx, query, |scan, cx, links| {
                         scan.handle_answer(cx, links, purpose, &rows)
                     });
-                    if purpose == Purpose::Begin {
-                        self.begun = self.scan.as_deref().and_then(Scan::oid);
+                    if purpose == SnapshotQuery::Begin {
+                        self.begun = self.scan.as_deref().and_then(SnapshotScan::oid);
                     }
                 }
             },
@@ -306,9 +311,9 @@ impl Snapshots {
     }
 
     /// The query session has committed the watermark of this chunk.
-    pub fn handle_watermark(&mut self, cx: &mut SourceCtx<'_>, chunk: u32, answer: Answer) {
+    pub fn handle_watermark(&mut self, cx: &mut SourceCtx<'_>, chunk: u32, answer: QueryResult) {
         let Some(scan) = self.scan.as_mut().filter(|_| chunk == self.chunks) else { return };
-        let rows = answer.map_err(|error| Interruption::of_error(&error));
+        let rows = answer.map_err(|error| ScanEnd::of_error(&error));
         match rows.and_then(|rows| scan.handle_watermark(&rows)) {
             Ok(watermark) => self.watermark = watermark,
             Err(why) => self.interrupt(cx, why),
@@ -316,12 +321,16 @@ impl Snapshots {
     }
 
     /// Continues the scan, or begins the next one.
-    pub fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>, query: &mut Session) -> Outcome {
+    pub fn handle_timeout(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: &mut CaptureSession,
+    ) -> CaptureResult {
         std::mem::take(&mut self.warnings).into_iter().for_each(|text| cx.warn(text));
         if std::mem::take(&mut self.had_credit) {
             cx.request(Action::Wake(cx.now.mono));
         }
-        self.with_scan(cx, query, Scan::handle_timeout);
+        self.with_scan(cx, query, SnapshotScan::handle_timeout);
         let Some((version, is_binary)) = self.stream.filter(|_| self.scan.is_none()) else {
             return Ok(());
         };
@@ -348,9 +357,13 @@ impl Snapshots {
             let describe = catalog::describe_sql(&table, publication(&self.plan), version);
             let filter = self.filters.get(&table).cloned();
             let filter = filter.unwrap_or_else(|| self.rules.filter(&[table]));
-            self.session.query(cx, Purpose::Describe, describe.clone());
-            self.scan =
-                Some(Box::new(Scan::new(entry.id, describe, filter, self.plan.snake_case_columns)));
+            self.session.query(cx, SnapshotQuery::Describe, describe.clone());
+            self.scan = Some(Box::new(SnapshotScan::new(
+                entry.id,
+                describe,
+                filter,
+                self.plan.snake_case_columns,
+            )));
         }
         Ok(())
     }
@@ -359,8 +372,8 @@ impl Snapshots {
     fn with_scan(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        query: &mut Session,
-        step: impl FnOnce(&mut Scan, &mut SourceCtx<'_>, Links<'_>) -> Result<(), Interruption>,
+        query: &mut CaptureSession,
+        step: impl FnOnce(&mut SnapshotScan, &mut SourceCtx<'_>, Links<'_>) -> Result<(), ScanEnd>,
     ) {
         let Some(scan) = &mut self.scan else { return };
         let has_rival = self.queue.has_rival(scan.id);
@@ -372,20 +385,20 @@ impl Snapshots {
     }
 
     #[cold]
-    fn interrupt(&mut self, cx: &mut SourceCtx<'_>, why: Interruption) {
+    fn interrupt(&mut self, cx: &mut SourceCtx<'_>, why: ScanEnd) {
         match why {
-            Interruption::Finished | Interruption::Refused(_) => self.scan = None,
-            Interruption::Cut | Interruption::Failed(_) => self.end_scan(cx),
+            ScanEnd::Finished | ScanEnd::Refused(_) => self.scan = None,
+            ScanEnd::Cut | ScanEnd::Failed(_) => self.end_scan(cx),
         }
         let groups = u32::try_from(self.queue.blocked() / BLOCKED_TOGETHER).unwrap_or(0);
         let Some(entry) = self.current.and_then(|id| self.queue.get(id)) else { return };
         let table = entry.table();
         match why {
-            Interruption::Finished => {
+            ScanEnd::Finished => {
                 cx.info(format!("the snapshot of {table} has read {} rows", entry.cursor().rows));
             }
-            Interruption::Cut => entry.retry_at = cx.now.mono + RESUME,
-            Interruption::Refused(why) | Interruption::Failed(why) => {
+            ScanEnd::Cut => entry.retry_at = cx.now.mono + RESUME,
+            ScanEnd::Refused(why) | ScanEnd::Failed(why) => {
                 let why = AdviceNames::of(&self.plan.key).fill(&why);
                 // A first failure is often a passing one.
                 let wait = if entry.obstacle.is_some() { RETRY * (groups + 1) } else { RETRY / 10 };

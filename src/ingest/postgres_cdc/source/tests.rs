@@ -20,7 +20,7 @@ use super::*;
 use crate::config::{self, CapturePlan, SecretError, Secrets};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::postgres_cdc::setup::fixture::{self, Fake, rows};
-use crate::ingest::postgres_cdc::setup::{QueryRequest, Session as Which, watch_sql};
+use crate::ingest::postgres_cdc::setup::{QueryRequest, Session, watch_sql};
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::Column;
@@ -166,7 +166,7 @@ impl World {
     }
 
     fn abandon(&mut self, id: u32, through: Option<u64>) -> Option<Answer> {
-        let oldest = self.cdc(id).inner.progress.oldest_pending().map_or(0, |lsn| lsn.0);
+        let oldest = self.cdc(id).capture.progress.oldest_pending().map_or(0, |lsn| lsn.0);
         let range = Abandon { oldest, through };
         self.tell(FromControl::Abandon { feed: FeedId(id), order: 1, range });
         self.answers.pop()
@@ -282,9 +282,10 @@ impl World {
                 if sql.starts_with("TIMELINE_HISTORY")
                     && let Some(end) = self.acked.take()
                 {
-                    self.cdc_mut().inner.slot.entry.end_lsn = end;
+                    self.cdc_mut().capture.slot.entry.end_lsn = end;
                 }
-                let on = if conn.0.is_multiple_of(2) { Which::Query } else { Which::Replication };
+                let on =
+                    if conn.0.is_multiple_of(2) { Session::Query } else { Session::Replication };
                 PgEvent::Answer(self.db.answer(&QueryRequest { on, sql, within: None }))
             }
             PgCommand::Read { .. } => {
@@ -347,7 +348,7 @@ fn what_comes_back_from_a_file_is_in_batches_of_the_usual_size() {
         world.bring(0, messages);
     }
     // 8 MB of messages, of which 1 MiB is a batch.
-    let pending = world.cdc(0).inner.progress.pending();
+    let pending = world.cdc(0).capture.progress.pending();
     assert!((6..=12).contains(&pending), "{pending} batches");
 }
 
@@ -358,7 +359,7 @@ fn what_the_server_was_told_is_shown_when_the_session_is_gone() {
     let told = shown(&world);
     assert_eq!(told, 0x3000);
     world.lose(0);
-    assert!(world.cdc(0).inner.progress.confirm.is_none());
+    assert!(world.cdc(0).capture.progress.confirm.is_none());
     assert_eq!(shown(&world), told);
 }
 
@@ -373,17 +374,21 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     };
     let hash = world.cdc(0).setup.as_ref().expect("a set-up").config_hash;
     let entry = |world: &mut World, hash| {
-        world.cdc_mut().inner.slot.entry.unfinished = Some(unfinished(hash));
+        world.cdc_mut().capture.slot.entry.unfinished = Some(unfinished(hash));
     };
     entry(&mut world, hash);
     world.restart(0);
-    assert_eq!(world.cdc(0).inner.slot.entry.unfinished, Some(unfinished(hash)), "nothing changed");
+    assert_eq!(
+        world.cdc(0).capture.slot.entry.unfinished,
+        Some(unfinished(hash)),
+        "nothing changed"
+    );
     // The transaction is filtered out now, or on a branch that is gone.
     world.bring(0, &[wire::keepalive(Lsn(0x4000), false)]);
     world.pass(5_000);
     world.pass(5_000);
     assert_eq!(
-        (world.cdc(0).inner.slot.entry.end_lsn, world.cdc(0).inner.slot.entry.unfinished),
+        (world.cdc(0).capture.slot.entry.end_lsn, world.cdc(0).capture.slot.entry.unfinished),
         (0x4000, None)
     );
     let saved = world.saved.as_ref().expect("a save");
@@ -391,7 +396,7 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     // The rows were counted under other settings.
     entry(&mut world, hash + 1);
     world.restart(0);
-    assert_eq!(world.cdc(0).inner.slot.entry.unfinished, None);
+    assert_eq!(world.cdc(0).capture.slot.entry.unfinished, None);
 }
 
 #[test]
@@ -410,7 +415,7 @@ fn a_refused_source_that_was_mended_runs_again_by_a_restart() {
     assert!(world.cdc(0).is_streaming(), "{}", world.reason(0));
     assert_eq!((world.starts.len(), world.logins), (starts + 1, logins + 4));
     world.bring(0, &transactions(&[0x3800]));
-    assert_eq!(world.cdc(0).inner.progress.pending(), 1);
+    assert_eq!(world.cdc(0).capture.progress.pending(), 1);
 }
 
 #[test]
@@ -456,7 +461,7 @@ fn a_gap_is_accepted_at_the_start_and_never_later_in_the_same_run() {
     world.lose(0);
     world.pass(60_000);
     assert!(world.capture(0).is_ended() && world.reason(0) == "slot_missing");
-    assert!(world.cdc(0).inner.slot.entry.gaps.is_empty());
+    assert!(world.cdc(0).capture.slot.entry.gaps.is_empty());
 }
 
 #[test]
@@ -563,7 +568,7 @@ fn rows_under_another_name_are_held_and_the_position_stays() {
     world.bring(0, &[begin(0x5800), data(&renamed), data(&insert), commit(0x5800, 0x5820)]);
     assert_eq!(world.reason(0), "table_renamed");
     assert!(world.capture(0).is_ended());
-    assert_eq!(world.cdc(0).inner.slot.entry.end_lsn, 0x3000);
+    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3000);
 }
 
 #[test]

@@ -1,34 +1,34 @@
 //! Handles test_decoding lines. A transaction's lines are spooled until its COMMIT line gives the
 //! commit LSN.
 
-use super::{Filter, Inside, Item, Stream, StreamError, TxHead};
+use super::{Item, RowFilter, Stream, StreamError, StreamPhase, TxHead};
 use crate::ingest::postgres_cdc::test_decoding::commit_time;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::test_decoding::{self, Line};
 
 impl Stream {
-    /// One line of the server.
+    /// Handles one line of test_decoding's output.
     #[inline(never)]
-    pub(super) fn line<'a>(
+    pub(super) fn decode_line<'a>(
         &mut self,
         start: Lsn,
         data: &'a [u8],
     ) -> Result<Item<'_, 'a>, StreamError> {
         let line = |error| StreamError::Line { start, error };
-        match (self.inside, data.first()) {
-            // Table lines are parsed only once, at the commit.
-            (Inside::Lines { xid }, Some(b't')) => {
+        match (self.phase, data.first()) {
+            // Spool a change without parsing it. It is parsed once, when the transaction commits.
+            (StreamPhase::Lines { xid }, Some(b't')) => {
                 let append = self.spool.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
             }
-            (Inside::Lines { xid }, Some(b'C')) => {
+            (StreamPhase::Lines { xid }, Some(b'C')) => {
                 if let Line::Commit { xid: seen } = test_decoding::parse(data).map_err(line)? {
                     if seen.is_some_and(|seen| seen != xid) {
-                        return Err(self.misplaced("another transaction's commit", "its own"));
+                        return Err(self.out_of_order("another transaction's commit", "its own"));
                     }
                     let commit_time_us =
                         commit_time(data).ok_or(StreamError::NoCommitTime { start })?;
-                    self.inside = Inside::Nothing;
+                    self.phase = StreamPhase::BetweenTransactions;
                     self.begin(TxHead { xid, final_lsn: start, commit_time_us }, start)?;
                     self.replay = Some(self.spool.take(xid));
                     return Ok(Item::Nothing);
@@ -38,10 +38,10 @@ impl Stream {
         }
         match test_decoding::parse(data).map_err(line)? {
             Line::Begin { xid } => {
-                self.between("the begin of a transaction")?;
+                self.expect_between_transactions("the begin of a transaction")?;
                 let xid = xid.ok_or(StreamError::NoXid { start })?;
                 self.spool.begin(xid)?;
-                self.inside = Inside::Lines { xid };
+                self.phase = StreamPhase::Lines { xid };
             }
             Line::Message { .. } => self.counters.logical_messages += 1,
             Line::TwoPhase { gid, .. } => {
@@ -50,17 +50,17 @@ impl Stream {
                 let gid = String::from_utf8_lossy(&name).into_owned();
                 return Err(StreamError::TwoPhase { gid, start });
             }
-            _ => return Err(self.misplaced("a line", "a message type that is valid here")),
+            _ => return Err(self.out_of_order("a line", "a message type that is valid here")),
         }
         Ok(Item::Nothing)
     }
 
-    /// Handles a spooled line.
+    /// Parses a spooled line during the replay of its transaction.
     pub(super) fn replayed_line(
         &mut self,
         range: std::ops::Range<usize>,
     ) -> Result<Item<'_, '_>, StreamError> {
-        let Inside::Transaction(tx) = &mut self.inside else { return Ok(Item::Nothing) };
+        let StreamPhase::Transaction(tx) = &mut self.phase else { return Ok(Item::Nothing) };
         let Some(replay) = &mut self.replay else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
         let start = tx.head.final_lsn;
@@ -74,9 +74,10 @@ impl Stream {
                     return Ok(Item::Nothing);
                 }
                 let (new, old) = self.lines.tuples(&change, &known, start)?;
-                // The tuples are a copy, so the line need not wait for the message to be written.
+                // The tuples are a copy, so the memory of the line can be freed before the message
+                // is written.
                 replay.release();
-                let filter = Filter { options: &self.options, counters: &mut self.counters };
+                let filter = RowFilter { options: &self.options, counters: &mut self.counters };
                 filter.row(&self.relations, number, known.oid, known.op, new, old)
             }
             Line::Truncate { tables, .. } => {
@@ -87,7 +88,7 @@ impl Stream {
                 self.truncated.reverse();
                 Ok(Item::Nothing)
             }
-            _ => Err(self.misplaced("a line", "a change inside a transaction")),
+            _ => Err(self.out_of_order("a line", "a change inside a transaction")),
         }
     }
 }

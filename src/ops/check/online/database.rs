@@ -8,13 +8,13 @@ use std::time::Duration;
 use crate::config::postgres::TargetSession;
 use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, PostgresPlan, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres_cdc::membership::Membership;
-use crate::ingest::postgres_cdc::setup::failover::{self, Host, Node, of_connection};
+use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
 use crate::ingest::postgres_cdc::setup::{
     Ask, RowMoves, Saved, Session, Setup, SetupOptions, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
-use crate::ingest::postgres_poll::settings::{Settings, results};
+use crate::ingest::postgres_poll::settings::{SessionSettings, results};
 use crate::ingest::postgres_poll::{catalog, columns};
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::pg_wire::{Lsn, ServerError};
@@ -50,7 +50,7 @@ struct DatabaseSessions {
 pub(super) async fn ask(
     plan: Arc<CapturePlan>,
     (moves, columns, guarded): (Option<RowMoves>, Arc<ColumnRules>, Vec<GuardedTable>),
-    (saved, members): (Option<CaptureState>, Membership),
+    (saved, members): (Option<CaptureState>, PublicationMembers),
     (is_imported, is_iggy): (bool, bool),
     failover: bool,
     resolver: Rc<Resolver>,
@@ -118,7 +118,7 @@ async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
 /// A start creates the publication of listed tables, and set-up has judged those.
 async fn missing_members(
     plan: &CapturePlan,
-    mut members: Membership,
+    mut members: PublicationMembers,
     link: &mut PgLink,
 ) -> Option<Finding> {
     if plan.tables != Tables::All {
@@ -129,7 +129,7 @@ async fn missing_members(
         Ok(rows) => rows,
         Err(finding) => return Some(*finding),
     };
-    let review = members.review(&rows, (&plan.publication, &plan.tables), Lsn::INVALID);
+    let review = members.review(&rows, &plan.publication, &plan.tables, Lsn::INVALID);
     review.map_or_else(Some, |review| review.finding)
 }
 
@@ -158,7 +158,8 @@ pub(super) async fn ask_polled(plan: Arc<PollPlan>, resolver: Rc<Resolver>) -> D
 }
 
 async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding>, String> {
-    let settings = Settings::new(answer(link, PgCommand::Query(Settings::QUERY.into())).await?);
+    let settings =
+        SessionSettings::new(answer(link, PgCommand::Query(SessionSettings::QUERY.into())).await?);
     let settings = settings.map_err(|error| error.to_string())?;
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
     for table in &plan.tables {
@@ -280,13 +281,17 @@ async fn ask_standbys(plan: &CapturePlan, resolver: &Rc<Resolver>) -> Vec<Findin
     failover::review(&plan.slot, &hosts)
 }
 
-async fn ask_host(plan: PostgresPlan, slot: &str, resolver: Rc<Resolver>) -> Result<Node, String> {
+async fn ask_host(
+    plan: PostgresPlan,
+    slot: &str,
+    resolver: Rc<Resolver>,
+) -> Result<SlotSyncServer, String> {
     let link = PgLink::connect(Arc::new(plan), false, resolver).await;
     let mut link = link.map_err(|cause| cause.to_string())?;
-    let result = match Node::sql(slot, link.server().version_num) {
+    let result = match SlotSyncServer::sql(slot, link.server().version_num) {
         Ok(sql) => answer(&mut link, PgCommand::Query(sql)).await,
         Err(why) => Err(why),
     };
     link.close().await;
-    Node::read(&result?.map_err(|error| error.to_string())?)
+    SlotSyncServer::read(&result?.map_err(|error| error.to_string())?)
 }

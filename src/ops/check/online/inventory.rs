@@ -24,7 +24,7 @@ use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
-use crate::ingest::postgres_cdc::membership::Membership;
+use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::RowMoves;
 use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
@@ -41,7 +41,7 @@ pub(super) struct SavedPositions {
     /// Mirror positions; `None` for a mirror that would not start.
     pub mirrors: Vec<Option<Vec<FeedState>>>,
     /// Capture positions.
-    pub captures: Vec<(Option<CaptureState>, Membership)>,
+    pub captures: Vec<(Option<CaptureState>, PublicationMembers)>,
     /// The tables with a list of columns, for each capture.
     pub guarded: Vec<Vec<GuardedTable>>,
     /// The captures that continue a slot of Iggy's connector.

@@ -7,7 +7,7 @@ use socket2::TcpKeepalive;
 use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
-use crate::pg_wire::startup::{ChannelBinding, ServerInfo, SslWish, Startup, StartupConfig};
+use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupConfig, StartupSslMode};
 use crate::secret::Secret;
 use crate::shard::driver::socket::SocketOptions;
 use crate::shard::driver::tls::{Check, Roots, TlsOptions};
@@ -24,12 +24,12 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
-        _ if is_local => SslWish::Disable,
-        SslMode::Disable => SslWish::Disable,
-        SslMode::Allow => SslWish::Allow,
-        SslMode::Prefer => SslWish::Prefer,
-        _ if plan.direct_tls => SslWish::Direct,
-        SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => SslWish::Require,
+        _ if is_local => StartupSslMode::Disable,
+        SslMode::Disable => StartupSslMode::Disable,
+        SslMode::Allow => StartupSslMode::Allow,
+        SslMode::Prefer => StartupSslMode::Prefer,
+        _ if plan.direct_tls => StartupSslMode::Direct,
+        SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => StartupSslMode::Require,
     };
     let login = plan.login();
     let config = StartupConfig {

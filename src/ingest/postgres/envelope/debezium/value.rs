@@ -26,7 +26,7 @@ const HAS_SRID: u32 = 0x2000_0000;
 
 /// A type that is not written as its text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Type {
+enum DebeziumType {
     Builtin(u32),
     Hstore,
     Geometry,
@@ -34,22 +34,22 @@ enum Type {
 
 /// Converts values by their types.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Types {
+pub(super) struct DebeziumTypes {
     options: ValueOptions,
     /// The types of extensions, by OID (I5: at most [`MAX_RELATIONS`]).
-    extensions: BTreeMap<u32, Type>,
+    extensions: BTreeMap<u32, DebeziumType>,
 }
 
-impl Types {
-    pub fn new(numeric_as_string: bool) -> Types {
-        Types { options: ValueOptions { numeric_as_string }, extensions: BTreeMap::new() }
+impl DebeziumTypes {
+    pub fn new(numeric_as_string: bool) -> DebeziumTypes {
+        DebeziumTypes { options: ValueOptions { numeric_as_string }, extensions: BTreeMap::new() }
     }
 
     /// Records a type, whose name may have a schema.
     pub fn learn(&mut self, oid: u32, name: &str) {
         let known = match name.rsplit('.').next() {
-            Some("hstore") => Type::Hstore,
-            Some("geometry" | "geography") => Type::Geometry,
+            Some("hstore") => DebeziumType::Hstore,
+            Some("geometry" | "geography") => DebeziumType::Geometry,
             _ => return,
         };
         if self.extensions.len() < MAX_RELATIONS {
@@ -62,8 +62,8 @@ impl Types {
         let of = match self.extensions.get(&column.base_oid) {
             Some(known) => *known,
             // An array of enums, for example.
-            None if column.form == Form::from(TEXT_ARRAY) => Type::Builtin(TEXT_ARRAY),
-            None => Type::Builtin(column.base_oid),
+            None if column.form == Form::from(TEXT_ARRAY) => DebeziumType::Builtin(TEXT_ARRAY),
+            None => DebeziumType::Builtin(column.base_oid),
         };
         match value {
             Column::Null => out.extend_from_slice(b"null"),
@@ -77,12 +77,14 @@ impl Types {
         true
     }
 
-    fn put_text(&self, out: &mut Vec<u8>, of: Type, modifier: i32, text: &[u8]) -> bool {
+    fn put_text(&self, out: &mut Vec<u8>, of: DebeziumType, modifier: i32, text: &[u8]) -> bool {
         let start = out.len();
         let written = match (of, str::from_utf8(text)) {
-            (Type::Builtin(type_oid), Ok(text)) => self.builtin(out, type_oid, modifier, text),
-            (Type::Hstore, Ok(text)) => hstore(text).map(|json| json_string(out, &json)),
-            (Type::Geometry, Ok(text)) => put_geometry(out, text),
+            (DebeziumType::Builtin(type_oid), Ok(text)) => {
+                self.builtin(out, type_oid, modifier, text)
+            }
+            (DebeziumType::Hstore, Ok(text)) => hstore(text).map(|json| json_string(out, &json)),
+            (DebeziumType::Geometry, Ok(text)) => put_geometry(out, text),
             (_, Err(_)) => None,
         };
         if written.is_none() {
@@ -145,9 +147,9 @@ impl Envelope {
     /// `hstore` and of `geometry`.
     #[doc(hidden)]
     pub fn debezium_values(type_oid: u32, modifier: i32, text: &[u8]) -> [Vec<u8>; 3] {
-        [Type::Builtin(type_oid), Type::Hstore, Type::Geometry].map(|of| {
+        [DebeziumType::Builtin(type_oid), DebeziumType::Hstore, DebeziumType::Geometry].map(|of| {
             let mut out = Vec::new();
-            Types::new(modifier % 2 == 0).put_text(&mut out, of, modifier, text);
+            DebeziumTypes::new(modifier % 2 == 0).put_text(&mut out, of, modifier, text);
             out
         })
     }
@@ -167,11 +169,11 @@ pub(super) fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// The placeholder, in the JSON type of the column.
-fn put_unavailable(out: &mut Vec<u8>, of: Type) {
-    let element = if let Type::Builtin(array) = of { oid::element_of(array) } else { None };
+fn put_unavailable(out: &mut Vec<u8>, of: DebeziumType) {
+    let element = if let DebeziumType::Builtin(array) = of { oid::element_of(array) } else { None };
     match (of, element) {
-        (Type::Builtin(oid::BYTEA), _) => put_base64(out, UNAVAILABLE.as_bytes()),
-        (Type::Hstore, _) => {
+        (DebeziumType::Builtin(oid::BYTEA), _) => put_base64(out, UNAVAILABLE.as_bytes()),
+        (DebeziumType::Hstore, _) => {
             json_string(out, format!(r#"{{"{UNAVAILABLE}":"{UNAVAILABLE}"}}"#).as_bytes());
         }
         (_, Some(oid::INT2 | oid::INT4 | oid::INT8)) => {
@@ -179,7 +181,7 @@ fn put_unavailable(out: &mut Vec<u8>, of: Type) {
         }
         (_, Some(element)) => {
             out.push(b'[');
-            put_unavailable(out, Type::Builtin(element));
+            put_unavailable(out, DebeziumType::Builtin(element));
             out.push(b']');
         }
         (_, None) => json_string(out, UNAVAILABLE.as_bytes()),
@@ -243,7 +245,7 @@ fn hstore(mut text: &str) -> Option<Vec<u8>> {
         };
         text = text.strip_prefix(", ").unwrap_or(text);
     }
-    super::open(&mut json, 0, b'{');
+    super::open_bracket(&mut json, 0, b'{');
     json.push(b'}');
     Some(json)
 }

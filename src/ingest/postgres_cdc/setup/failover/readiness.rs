@@ -17,12 +17,12 @@ const HAS_DBNAME: &str = "(SELECT setting ~ \
 pub(crate) struct Host {
     pub address: String,
     /// Its state, or why that is unknown.
-    pub node: Result<Node, String>,
+    pub node: Result<SlotSyncServer, String>,
 }
 
 /// A server's settings for slot synchronization, and the capture's slot there.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct SlotSyncServer {
     is_standby: bool,
     /// The start time, which tells two servers from two names of one.
     started: String,
@@ -43,8 +43,8 @@ struct SlotState {
     invalid: Option<String>,
 }
 
-impl Node {
-    /// The query for [`Node::read`], or why a server of this version is not asked.
+impl SlotSyncServer {
+    /// The query for [`SlotSyncServer::read`], or why a server of this version is not asked.
     pub fn sql(slot: &str, version: u32) -> Result<String, String> {
         if version < SINCE {
             return Err(format!("Postgres {} does not copy slots", version / 10_000));
@@ -64,12 +64,12 @@ impl Node {
         ))
     }
 
-    pub fn read(answer: &[Rows]) -> Result<Node, String> {
+    pub fn read(answer: &[Rows]) -> Result<SlotSyncServer, String> {
         let row = records("the standby", answer).next().ok_or("the answer has no row")?;
         let text = |name| row.value(name).unwrap_or_default().to_owned();
         let flag = |name| row.flag(name).map_err(|finding| finding.found);
         let is_set = |name| row.value(name) == Some("t");
-        Ok(Node {
+        Ok(SlotSyncServer {
             is_standby: flag("standby")?,
             started: text("started"),
             wal_level: text("wal_level"),
@@ -116,7 +116,7 @@ pub(crate) fn review(slot: &str, hosts: &[Host]) -> Vec<Finding> {
     findings.extend(primary.standby_slots.awaited());
     findings.extend(runs_ahead(primary, &standbys));
     for (address, node) in standbys {
-        findings.extend(Standby { address, node, primary, slot }.findings());
+        findings.extend(StandbyPair { address, node, primary, slot }.findings());
     }
     findings
 }
@@ -133,7 +133,7 @@ fn unchecked(host: &Host) -> Option<Finding> {
 }
 
 /// Reports that the primary does not wait for a standby before it sends changes to the capture.
-fn runs_ahead(primary: &Node, standbys: &[(&str, &Node)]) -> Option<Finding> {
+fn runs_ahead(primary: &SlotSyncServer, standbys: &[(&str, &SlotSyncServer)]) -> Option<Finding> {
     let slots = &primary.standby_slots;
     let used = standbys.iter().map(|(_, node)| &node.primary_slot);
     let mut unlisted: Vec<&str> = used
@@ -169,14 +169,14 @@ fn runs_ahead(primary: &Node, standbys: &[(&str, &Node)]) -> Option<Finding> {
 }
 
 /// A standby, its primary, and the name of the capture's slot.
-struct Standby<'a> {
+struct StandbyPair<'a> {
     address: &'a str,
-    node: &'a Node,
-    primary: &'a Node,
+    node: &'a SlotSyncServer,
+    primary: &'a SlotSyncServer,
     slot: &'a str,
 }
 
-impl Standby<'_> {
+impl StandbyPair<'_> {
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.settings();
         findings.extend(self.physical_slot());

@@ -26,7 +26,7 @@ fn answer(changes: Changes<'_>) -> Vec<Rows> {
 }
 
 fn standby(changes: Changes<'_>) -> Host {
-    Host { address: "db2:5432".into(), node: Node::read(&answer(changes)) }
+    Host { address: "db2:5432".into(), node: SlotSyncServer::read(&answer(changes)) }
 }
 
 fn primary(changes: Changes<'_>) -> Host {

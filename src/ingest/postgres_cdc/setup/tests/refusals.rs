@@ -239,8 +239,8 @@ fn errors_of_the_server_are_told_apart() {
 /// The finding codes that appear in the shipped source files.
 fn codes() -> Vec<&'static str> {
     let sources = [
-        include_str!("../judge.rs"),
-        include_str!("../judge/identity.rs"),
+        include_str!("../validate.rs"),
+        include_str!("../validate/identity.rs"),
         include_str!("../../membership.rs"),
         include_str!("../resume.rs"),
         include_str!("../../../postgres/finding.rs"),

@@ -39,7 +39,7 @@ fn creating(looks: u32) -> Setup {
     panic!("{step:?}")
 }
 
-fn blockers() -> Answer {
+fn blockers() -> SetupAnswer {
     let row = ["815", "app psql idle", "00:05:00"].map(|text| Some(text.to_owned()));
     Ok(rows(&["who", "what", "since"], vec![row.to_vec()]))
 }

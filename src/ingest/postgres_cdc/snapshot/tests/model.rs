@@ -175,7 +175,7 @@ impl Model {
             self.chunk = None;
             return;
         };
-        match (self.window.as_ref().unwrap().judge(&key(id)), &mut chunk.keys) {
+        match (self.window.as_ref().unwrap().validate(&key(id)), &mut chunk.keys) {
             (Verdict::Send, keys) => {
                 keys.iter_mut().for_each(|(_, sent)| sent.push(key(id)));
                 self.has_gone_back |= values.0 < self.newest[id];

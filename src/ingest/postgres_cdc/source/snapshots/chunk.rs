@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::scan::Interruption;
+use super::scan::ScanEnd;
 use crate::config::Tables;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::SourceCtx;
@@ -13,7 +13,7 @@ use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG;
-use crate::ingest::postgres_cdc::snapshot::catalog::{Layout, LayoutColumn};
+use crate::ingest::postgres_cdc::snapshot::catalog::{LayoutColumn, SnapshotLayout};
 use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS};
 use crate::ingest::postgres_cdc::snapshot::window::{Verdict, Window};
 use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Where a DataRow has the value of a column.
 #[derive(Clone, Copy)]
-enum Place {
+enum DataRowField {
     Key(usize),
     /// The other columns follow the key in their order.
     Next,
@@ -46,14 +46,18 @@ pub(super) struct RowBuilder {
     key_columns: usize,
     /// The table has no key, so changes are matched to a row by its values.
     is_keyless: bool,
-    places: Vec<Place>,
+    places: Vec<DataRowField>,
     tuple: TupleBuilder,
 }
 
 impl RowBuilder {
     /// Describes the table as the stream does. `number` is unique among the scans of a source.
-    pub fn new(layout: &Layout, snake_case: bool, number: u32) -> Result<RowBuilder, StreamError> {
-        let Layout { table, oid, identity, columns, key, .. } = layout;
+    pub fn new(
+        layout: &SnapshotLayout,
+        snake_case: bool,
+        number: u32,
+    ) -> Result<RowBuilder, StreamError> {
+        let SnapshotLayout { table, oid, identity, columns, key, .. } = layout;
         let mut relations = Relations::new(Tables::All, snake_case);
         for LayoutColumn { type_oid, type_name, .. } in columns {
             if let Some((schema, name)) = type_name {
@@ -62,15 +66,15 @@ impl RowBuilder {
         }
         let is_keyless = layout.files.is_some();
         let place = |column: &LayoutColumn| match key.iter().position(|it| it.name == column.name) {
-            Some(index) => Place::Key(index),
-            None if column.is_read => Place::Next,
-            None => Place::Absent,
+            Some(index) => DataRowField::Key(index),
+            None if column.is_read => DataRowField::Next,
+            None => DataRowField::Absent,
         };
-        let places: Vec<Place> = columns.iter().map(place).collect();
+        let places: Vec<DataRowField> = columns.iter().map(place).collect();
         let drafts = columns.iter().zip(&places).map(|(column, place)| ColumnDraft {
             name: &column.name,
             type_oid: column.type_oid,
-            key: matches!(place, Place::Key(_)) && *identity != b'n'
+            key: matches!(place, DataRowField::Key(_)) && *identity != b'n'
                 || is_keyless && *identity == b'f',
         });
         relations.define(*oid, &table.schema, &table.name, *identity, drafts)?;
@@ -87,28 +91,28 @@ impl RowBuilder {
         })
     }
 
-    /// Appends a row. `unread`: its size, if it was too large to read beyond its key.
+    /// Appends a row. `oversized_bytes`: its size, if it was too large to read beyond its key.
     #[inline]
     fn append(
         &mut self,
         (batch, encoder): (&mut BatchWriter<'_>, &mut RowEncoder),
         (key, mut others): (&[u8], Values<'_>),
         (tx, ordinal): (TxHead, u64),
-        unread: Option<u32>,
+        oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
         self.tuple.clear_for(key.len() + others.wire_len() + self.places.len());
         for place in &self.places {
             let value = match place {
-                Place::Key(index) => Values::new(key).nth(*index),
-                Place::Next if unread.is_none() => others.next(),
-                Place::Next | Place::Absent => Some(None),
+                DataRowField::Key(index) => Values::new(key).nth(*index),
+                DataRowField::Next if oversized_bytes.is_none() => others.next(),
+                DataRowField::Next | DataRowField::Absent => Some(None),
             };
             let value = value.ok_or_else(|| protocol("a row has too few values"))?;
             self.tuple.column(value.map_or(Column::Null, Column::Text)).map_err(protocol)?;
         }
         let (relation, new) = (&self.relation, Some(self.tuple.tuple()));
         let row = Row { relation, op: Op::Insert, new, old: None, tx, ordinal };
-        encoder.append(batch, &row, unread)
+        encoder.append(batch, &row, oversized_bytes)
     }
 }
 
@@ -118,13 +122,13 @@ fn protocol(error: impl ToString) -> SourceError {
 
 /// Why a chunk takes no further rows.
 #[derive(Clone, Copy)]
-enum Halt {
+enum ChunkEnd {
     ManyRereads,
     /// The key of a row that is too large to read does not fit into the row's head.
     LongKey,
 }
 
-pub(super) struct Chunk {
+pub(super) struct SnapshotChunk {
     buffer: ReadBuffer,
     /// Identifies the server that reads the rows.
     server: String,
@@ -140,13 +144,13 @@ pub(super) struct Chunk {
     first_row_at: Option<Millis>,
     /// When rows last arrived or were appended.
     moved_at: Millis,
-    halt: Option<Halt>,
+    halt: Option<ChunkEnd>,
 }
 
-impl Chunk {
-    pub fn new(now: Now, server: String, keys: usize) -> Chunk {
+impl SnapshotChunk {
+    pub fn new(now: Now, server: String, keys: usize) -> SnapshotChunk {
         let commit_time_us = now.wall.0.cast_signed();
-        Chunk {
+        SnapshotChunk {
             buffer: ReadBuffer::default(),
             server,
             head: TxHead { xid: 0, final_lsn: Lsn::INVALID, commit_time_us },
@@ -181,14 +185,14 @@ impl Chunk {
 
     /// When the chunk is cut at the latest; an error if that is now. Before its first row, the
     /// server may take as long as it needs to find one.
-    pub fn deadline(&self, now: Millis) -> Result<Option<Millis>, Interruption> {
+    pub fn deadline(&self, now: Millis) -> Result<Option<Millis>, ScanEnd> {
         let Input { reading, held, .. } = self.buffer.input(false);
         let since = match self.halt {
-            Some(Halt::ManyRereads) => return Err(Interruption::Cut),
-            Some(Halt::LongKey) => {
+            Some(ChunkEnd::ManyRereads) => return Err(ScanEnd::Cut),
+            Some(ChunkEnd::LongKey) => {
                 let why = "snapshot_row: a row above 64 MiB has a key of more than 1000 bytes; \
                            shorten one of them";
-                return Err(Interruption::Failed(why.to_owned()));
+                return Err(ScanEnd::Failed(why.to_owned()));
             }
             // A chunk of keys counts only as a whole.
             None if self.count > 0 && self.keys == 0 && held == 0 => {
@@ -198,7 +202,7 @@ impl Chunk {
             None => self.moved_at,
         };
         let deadline = since + PATIENCE;
-        if deadline <= now { Err(Interruption::Cut) } else { Ok(Some(deadline)) }
+        if deadline <= now { Err(ScanEnd::Cut) } else { Ok(Some(deadline)) }
     }
 
     /// Moves the cursor after the last row of a chunk of `limit` rows. Returns whether the chunk
@@ -250,25 +254,30 @@ impl Chunk {
         &mut self,
         cx: &mut SourceCtx<'_>,
         bodies: &mut impl Iterator<Item = &'b [u8]>,
-        unread: Option<u32>,
+        oversized_bytes: Option<u32>,
         (rows, window): (&mut RowBuilder, &Window),
         (encoder, entry): (&mut RowEncoder, &mut Entry),
     ) -> Result<(), SourceError> {
         // These rows may stand between those of a transaction, whose count they must not change.
-        let last_change = encoder.last;
+        let last_change = encoder.last_row;
         let (cursor, mut last_key, mut result) = (entry.advance(), None, Ok(()));
         for body in bodies {
             let mut values = Values::new(body.get(2..).unwrap_or_default());
             let Some(key) = values.split_off(rows.key_columns) else {
-                self.halt = Some(Halt::LongKey);
+                self.halt = Some(ChunkEnd::LongKey);
                 break;
             };
             let matched =
                 if rows.is_keyless { &body[body.len() - values.wire_len()..] } else { key };
-            match window.judge(matched) {
+            match window.validate(matched) {
                 Verdict::Send => {
                     let number = (self.head, self.count | ORDINAL_FLAG);
-                    result = rows.append((&mut cx.batch, encoder), (key, values), number, unread);
+                    result = rows.append(
+                        (&mut cx.batch, encoder),
+                        (key, values),
+                        number,
+                        oversized_bytes,
+                    );
                     if result.is_err() {
                         break;
                     }
@@ -280,7 +289,7 @@ impl Chunk {
                 Verdict::Skip => {}
                 Verdict::Reread if self.keys > 0 => {}
                 Verdict::Reread if cursor.rereads.len() >= MANY_REREADS => {
-                    self.halt = Some(Halt::ManyRereads);
+                    self.halt = Some(ChunkEnd::ManyRereads);
                     break;
                 }
                 Verdict::Reread => cursor.rereads.push(key.to_vec()),
@@ -297,7 +306,7 @@ impl Chunk {
         if last_key.is_some() {
             self.first_row_at.get_or_insert(cx.now.mono);
         }
-        encoder.last = last_change;
+        encoder.last_row = last_change;
         rows.tuple.clear();
         result
     }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::chunk::{Chunk, RowBuilder};
+use super::chunk::{RowBuilder, SnapshotChunk};
 use crate::config::ColumnFilter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgCommand, PgEvent};
@@ -15,12 +15,12 @@ use crate::ingest::pg_session;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::setup::facts::{Record, records};
-use crate::ingest::postgres_cdc::snapshot::catalog::{self, Layout};
+use crate::ingest::postgres_cdc::snapshot::catalog::{self, SnapshotLayout};
 use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS, REREAD_KEYS};
 use crate::ingest::postgres_cdc::snapshot::sql::{self, Range};
 use crate::ingest::postgres_cdc::snapshot::window::{Change, Window};
 use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
-use crate::ingest::postgres_cdc::source::sessions::{Query, Session};
+use crate::ingest::postgres_cdc::source::sessions::{CaptureQuery, CaptureSession};
 use crate::ingest::source::{Input, SourceError};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
@@ -39,7 +39,7 @@ const MOST_PAUSE: Duration = Duration::from_secs(1);
 
 /// What a query of the snapshot session is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum SnapshotQuery {
     Settings,
     ConnectionCheck,
     Describe,
@@ -50,7 +50,7 @@ pub(super) enum Purpose {
 }
 
 /// Why a scan ends.
-pub(super) enum Interruption {
+pub(super) enum ScanEnd {
     Finished,
     /// Another scan can continue at once. The session may be inside a transaction.
     Cut,
@@ -60,8 +60,8 @@ pub(super) enum Interruption {
     Failed(String),
 }
 
-impl Interruption {
-    pub fn of_error(error: &ServerError) -> Interruption {
+impl ScanEnd {
+    pub fn of_error(error: &ServerError) -> ScanEnd {
         let advice = match error.code.get(..2) {
             _ if error.code == "55P03" => "; the snapshot continues when the table is unlocked",
             Some("22" | "42" | "25" | "0A") => {
@@ -70,13 +70,13 @@ impl Interruption {
             }
             _ => "",
         };
-        Interruption::Failed(format!("query_failed: {error}{advice}"))
+        ScanEnd::Failed(format!("query_failed: {error}{advice}"))
     }
 }
 
-impl From<Finding> for Interruption {
-    fn from(finding: Finding) -> Interruption {
-        Interruption::Failed(format!("{}: {finding}", finding.code))
+impl From<Finding> for ScanEnd {
+    fn from(finding: Finding) -> ScanEnd {
+        ScanEnd::Failed(format!("{}: {finding}", finding.code))
     }
 }
 
@@ -90,9 +90,9 @@ pub(super) fn report(cx: &mut SourceCtx<'_>, entry: &mut Entry, why: String) {
 
 /// What a scan borrows for one step.
 pub(super) struct Links<'a> {
-    pub session: &'a mut pg_session::Session<Purpose>,
+    pub session: &'a mut pg_session::Session<SnapshotQuery>,
     /// The capture's query session, which writes the watermarks.
-    pub query: &'a mut Session,
+    pub query: &'a mut CaptureSession,
     pub entry: &'a mut Entry,
     pub chunks: &'a mut u32,
     /// Another table could be read instead.
@@ -100,21 +100,21 @@ pub(super) struct Links<'a> {
 }
 
 /// The table as it was described when the scan began.
-struct Table {
-    layout: Layout,
+struct ScannedTable {
+    layout: SnapshotLayout,
     key: Vec<String>,
     rows: RowBuilder,
 }
 
-pub(super) struct Scan {
+pub(super) struct SnapshotScan {
     /// The table's id in the queue.
     pub id: u64,
     describe: String,
     filter: ColumnFilter,
     snake_case: bool,
-    table: Option<Table>,
+    table: Option<ScannedTable>,
     window: Window,
-    chunk: Option<Chunk>,
+    chunk: Option<SnapshotChunk>,
     /// The rows of the next chunk.
     limit: u64,
     /// The last chunk read rows again, so the next one continues the scan.
@@ -126,15 +126,15 @@ pub(super) struct Scan {
 }
 
 /// The only row of the last statement.
-fn only_row(answer: &[Rows]) -> Result<Record<'_>, Interruption> {
+fn only_row(answer: &[Rows]) -> Result<Record<'_>, ScanEnd> {
     let row = records("a chunk of a snapshot", answer).next();
-    row.ok_or_else(|| Interruption::Failed("unexpected_answer: no row".to_owned()))
+    row.ok_or_else(|| ScanEnd::Failed("unexpected_answer: no row".to_owned()))
 }
 
-impl Scan {
+impl SnapshotScan {
     /// `describe` has been sent.
-    pub fn new(id: u64, describe: String, filter: ColumnFilter, snake_case: bool) -> Scan {
-        Scan {
+    pub fn new(id: u64, describe: String, filter: ColumnFilter, snake_case: bool) -> SnapshotScan {
+        SnapshotScan {
             id,
             describe,
             filter,
@@ -161,7 +161,7 @@ impl Scan {
         change: &mut Change,
         is_of: impl Fn(u32, (&str, &str)) -> bool,
     ) {
-        if let Some(Table { layout, key, .. }) = &self.table
+        if let Some(ScannedTable { layout, key, .. }) = &self.table
             && is_of(layout.oid, (&layout.table.schema, &layout.table.name))
         {
             change.read(row, key);
@@ -173,12 +173,12 @@ impl Scan {
         &mut self,
         cx: &mut SourceCtx<'_>,
         mut links: Links<'_>,
-        purpose: Purpose,
+        purpose: SnapshotQuery,
         answer: &[Rows],
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), ScanEnd> {
         match purpose {
-            Purpose::Describe => self.handle_description(cx, links, answer),
-            Purpose::Writers => {
+            SnapshotQuery::Describe => self.handle_description(cx, links, answer),
+            SnapshotQuery::Writers => {
                 let row = only_row(answer)?;
                 let writers = row.value("writers").unwrap_or_default().split(',');
                 self.window.set_writers(writers.filter_map(|xid| xid.parse().ok()).collect());
@@ -189,9 +189,9 @@ impl Scan {
                 self.begin(cx, &mut links);
                 Ok(())
             }
-            Purpose::Begin => self.handle_begun(cx, links, answer),
-            Purpose::Rows => self.finish_chunk(cx, links),
-            Purpose::Settings | Purpose::ConnectionCheck | Purpose::End => Ok(()),
+            SnapshotQuery::Begin => self.handle_begun(cx, links, answer),
+            SnapshotQuery::Rows => self.finish_chunk(cx, links),
+            SnapshotQuery::Settings | SnapshotQuery::ConnectionCheck | SnapshotQuery::End => Ok(()),
         }
     }
 
@@ -201,12 +201,12 @@ impl Scan {
         cx: &mut SourceCtx<'_>,
         Links { session, entry, chunks, .. }: Links<'_>,
         answer: &[Rows],
-    ) -> Result<(), Interruption> {
-        let layout = catalog::judge(&entry.table(), &self.filter, answer)
-            .map_err(|finding| Interruption::Refused(format!("{}: {finding}", finding.code)))?;
+    ) -> Result<(), ScanEnd> {
+        let layout = catalog::validate(&entry.table(), &self.filter, answer)
+            .map_err(|finding| ScanEnd::Refused(format!("{}: {finding}", finding.code)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
             let why = "snapshot_table: another table has this name now";
-            return Err(Interruption::Refused(why.to_owned()));
+            return Err(ScanEnd::Refused(why.to_owned()));
         }
         if entry.adopt(&layout) {
             let what = if layout.files.is_some() { "its data files have" } else { "its key has" };
@@ -214,16 +214,16 @@ impl Scan {
         }
         *chunks = chunks.wrapping_add(1);
         let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
-            .map_err(|error| Interruption::Refused(error.to_string()))?;
-        session.query(cx, Purpose::Writers, sql::writers(&layout));
-        self.table = Some(Table { key: layout.matched_names(), layout, rows });
+            .map_err(|error| ScanEnd::Refused(error.to_string()))?;
+        session.query(cx, SnapshotQuery::Writers, sql::writers(&layout));
+        self.table = Some(ScannedTable { key: layout.matched_names(), layout, rows });
         Ok(())
     }
 
     fn begin(&mut self, cx: &mut SourceCtx<'_>, links: &mut Links<'_>) {
-        let Some(Table { layout, .. }) = &self.table else { return };
+        let Some(ScannedTable { layout, .. }) = &self.table else { return };
         let sql = sql::begin(layout, &self.describe, links.entry.saved.condition.is_some());
-        links.session.query(cx, Purpose::Begin, sql);
+        links.session.query(cx, SnapshotQuery::Begin, sql);
     }
 
     /// The chunk has its snapshot: requests the watermark and the rows.
@@ -232,15 +232,15 @@ impl Scan {
         cx: &mut SourceCtx<'_>,
         links: Links<'_>,
         answer: &[Rows],
-    ) -> Result<(), Interruption> {
-        let Some(Table { layout, .. }) = &self.table else { return Ok(()) };
+    ) -> Result<(), ScanEnd> {
+        let Some(ScannedTable { layout, .. }) = &self.table else { return Ok(()) };
         let described = &answer[..answer.len().saturating_sub(1)];
-        if catalog::judge(&layout.table, &self.filter, described).ok().as_ref() != Some(layout) {
-            return Err(Interruption::Cut);
+        if catalog::validate(&layout.table, &self.filter, described).ok().as_ref() != Some(layout) {
+            return Err(ScanEnd::Cut);
         }
         let row = only_row(answer)?;
         if !row.flag("is_current")? {
-            return Err(Interruption::Cut);
+            return Err(ScanEnd::Cut);
         }
         self.window.set_visibility(row.parsed("snapshot")?);
         if let Some(xid) = self.window.awaited_writer() {
@@ -248,10 +248,10 @@ impl Scan {
         }
         let Links { session, query, entry, chunks, .. } = links;
         if !query.is_up() {
-            return Err(Interruption::Cut);
+            return Err(ScanEnd::Cut);
         }
         *chunks = chunks.wrapping_add(1);
-        query.query(cx, Query::Watermark(*chunks), sql::watermark());
+        query.query(cx, CaptureQuery::Watermark(*chunks), sql::watermark());
         let cursor = entry.cursor();
         let must_reread = cursor.is_at_end || cursor.rereads.len() >= MANY_REREADS;
         let keys = match must_reread || !self.has_reread {
@@ -263,9 +263,9 @@ impl Scan {
             _ => Range::Keys(&cursor.rereads[..keys]),
         };
         let messages = sql::chunk(layout, entry.saved.condition.as_deref(), range);
-        session.extended_query(cx, Purpose::Rows, messages);
+        session.extended_query(cx, SnapshotQuery::Rows, messages);
         self.has_reread = keys > 0;
-        self.chunk = Some(Chunk::new(cx.now, row.text("server")?, keys));
+        self.chunk = Some(SnapshotChunk::new(cx.now, row.text("server")?, keys));
         entry.sample(cx.now.mono);
         Ok(())
     }
@@ -275,8 +275,8 @@ impl Scan {
         cx: &mut SourceCtx<'_>,
         links: Links<'_>,
         xid: u32,
-    ) -> Result<(), Interruption> {
-        links.session.query(cx, Purpose::End, "COMMIT".to_owned());
+    ) -> Result<(), ScanEnd> {
+        links.session.query(cx, SnapshotQuery::End, "COMMIT".to_owned());
         let why = format!(
             "snapshot_writer: transaction {xid} has written to the table and is not visible yet; \
              the snapshot continues when it has ended: see backend_xid and wait_event in \
@@ -292,7 +292,7 @@ impl Scan {
         cx: &mut SourceCtx<'_>,
         Links { entry, has_rival, .. }: Links<'_>,
         why: String,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), ScanEnd> {
         let now = cx.now.mono;
         let waited = now.since(*self.repeating_since.get_or_insert(now));
         self.begin_at = Some(now + (waited / 4).clamp(LEAST_PAUSE, MOST_PAUSE));
@@ -300,19 +300,19 @@ impl Scan {
             return Ok(());
         }
         if has_rival {
-            return Err(Interruption::Refused(why));
+            return Err(ScanEnd::Refused(why));
         }
         report(cx, entry, why);
         Ok(())
     }
 
-    pub fn handle_watermark(&mut self, answer: &[Rows]) -> Result<Lsn, Interruption> {
+    pub fn handle_watermark(&mut self, answer: &[Rows]) -> Result<Lsn, ScanEnd> {
         let row = only_row(answer)?;
         let (server, lsn) = (row.text("server")?, row.parsed("lsn")?);
         if self.chunk.as_mut().is_some_and(|chunk| !chunk.set_watermark(&server, lsn)) {
             let why = "snapshot_server: the snapshot's session has reached another server than the \
                        capture's; set target_session_attrs=primary in `connection`";
-            return Err(Interruption::Failed(why.to_owned()));
+            return Err(ScanEnd::Failed(why.to_owned()));
         }
         Ok(lsn)
     }
@@ -322,10 +322,10 @@ impl Scan {
         &mut self,
         cx: &mut SourceCtx<'_>,
         mut links: Links<'_>,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), ScanEnd> {
         let chunk = self.chunk.take().filter(|_| !self.window.is_broken());
-        let chunk = chunk.ok_or(Interruption::Cut)?;
-        links.session.query(cx, Purpose::End, "COMMIT".to_owned());
+        let chunk = chunk.ok_or(ScanEnd::Cut)?;
+        links.session.query(cx, SnapshotQuery::End, "COMMIT".to_owned());
         let took = chunk.reading_time(cx.now.mono);
         let is_repeated = chunk.finish(links.entry.advance(), self.limit, &self.window);
         if is_repeated && links.entry.cursor().is_at_end {
@@ -335,7 +335,7 @@ impl Scan {
         }
         (links.entry.obstacle, self.repeating_since) = (None, None);
         if links.entry.cursor().is_done() {
-            return Err(Interruption::Finished);
+            return Err(ScanEnd::Finished);
         }
         if !self.has_reread {
             let limit = match took {
@@ -354,10 +354,10 @@ impl Scan {
         &mut self,
         cx: &mut SourceCtx<'_>,
         mut links: Links<'_>,
-    ) -> Result<(), Interruption> {
+    ) -> Result<(), ScanEnd> {
         let now = cx.now.mono;
         if self.window.is_broken() {
-            return Err(Interruption::Cut);
+            return Err(ScanEnd::Cut);
         }
         if let Some(chunk) = &self.chunk {
             cx.actions.extend(chunk.deadline(now)?.map(Action::Wake));

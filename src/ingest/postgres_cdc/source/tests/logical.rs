@@ -34,12 +34,12 @@ fn script() -> Vec<(Vec<u8>, bool)> {
 
 /// Reads these messages, and returns how many are sent and the position after them.
 fn read(world: &mut World, script: &[(Vec<u8>, bool)]) -> (usize, Position) {
-    let sealed = |world: &World| world.cdc(0).inner.progress.messages_beyond(Lsn::INVALID);
+    let sealed = |world: &World| world.cdc(0).capture.progress.messages_beyond(Lsn::INVALID);
     let before = sealed(world);
     let bodies: Vec<Vec<u8>> = script.iter().map(|(body, _)| body.clone()).collect();
     world.bring(0, &bodies);
     world.pass(100);
-    ((sealed(world) - before) as usize, world.cdc(0).inner.progress.read_until())
+    ((sealed(world) - before) as usize, world.cdc(0).capture.progress.read_until())
 }
 
 fn reconnect(world: &mut World) {

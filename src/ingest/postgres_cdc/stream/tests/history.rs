@@ -164,7 +164,7 @@ impl Server<'_> {
         messages: &mut Vec<Vec<u8>>,
         n: usize,
         tx: &Tx,
-        range: std::ops::Range<usize>,
+        range: Range<usize>,
         described: &mut Option<usize>,
     ) {
         let altered = tx.changes[..range.start].iter().filter(|c| c.what == What::Alter).count();

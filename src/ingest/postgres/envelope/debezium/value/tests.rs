@@ -1,11 +1,11 @@
 //! Known values, and damaged ones.
 
-use super::Type::{Builtin, Geometry, Hstore};
+use super::DebeziumType::{Builtin, Geometry, Hstore};
 use super::*;
 use crate::time::{civil_from_days, days_from_civil};
 
 /// Type, modifier, the server's text and the JSON.
-const KNOWN: &[(Type, i32, &str, &str)] = &[
+const KNOWN: &[(DebeziumType, i32, &str, &str)] = &[
     (Builtin(oid::DATE), -1, "2016-11-04", "17109"),
     (Builtin(oid::DATE), -1, "0001-12-31 BC", "-719163"),
     (Builtin(oid::TIME), -1, "24:00:00", "86400000000"),
@@ -46,7 +46,7 @@ const KNOWN: &[(Type, i32, &str, &str)] = &[
     (Geometry, -1, "0101000020E6100000", r#"{"wkb":"AQEAACDmEAAA","srid":4326}"#),
 ];
 
-fn written(types: &Types, of: Type, modifier: i32, text: &[u8]) -> (bool, String) {
+fn written(types: &DebeziumTypes, of: DebeziumType, modifier: i32, text: &[u8]) -> (bool, String) {
     let mut out = Vec::new();
     (types.put_text(&mut out, of, modifier, text), String::from_utf8(out).unwrap())
 }
@@ -54,11 +54,11 @@ fn written(types: &Types, of: Type, modifier: i32, text: &[u8]) -> (bool, String
 #[test]
 fn values_have_debeziums_forms() {
     for (of, modifier, text, json) in KNOWN {
-        let seen = written(&Types::new(false), *of, *modifier, text.as_bytes());
+        let seen = written(&DebeziumTypes::new(false), *of, *modifier, text.as_bytes());
         assert_eq!(seen, (true, (*json).to_owned()), "{text}");
     }
     for (text, json) in [("1.50", "1.50"), ("NaN", "NAN"), ("-Infinity", "NEGATIVE_INFINITY")] {
-        let seen = written(&Types::new(true), Builtin(oid::NUMERIC), -1, text.as_bytes());
+        let seen = written(&DebeziumTypes::new(true), Builtin(oid::NUMERIC), -1, text.as_bytes());
         assert_eq!(seen, (true, format!("\"{json}\"")));
     }
     assert_eq!(time::date("infinity"), Some(days_from_civil(-5_877_611, 6, 21)));
@@ -94,7 +94,7 @@ fn any_instant_reads_back_from_its_text() {
 #[test]
 fn a_damaged_value_is_still_json() {
     const BYTES: &[u8] = b"0199:-+., \"\\{}()$\xc3\xa4";
-    let (mut rng, types) = (fastrand::Rng::with_seed(22), Types::new(false));
+    let (mut rng, types) = (fastrand::Rng::with_seed(22), DebeziumTypes::new(false));
     for _ in 0..40_000 {
         let (of, modifier, text, _) = KNOWN[rng.usize(..KNOWN.len())];
         let mut text = text.as_bytes().to_vec();

@@ -3,26 +3,26 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::queue::Item;
+use super::queue::QueuedGroup;
 
-/// Bookkeeping overhead of an incomplete batch, in bytes.
+/// The bytes that are charged to the memory budget for the bookkeeping of each incomplete batch.
 const BATCH_COST: usize = 128;
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct PendingBatches {
     /// The number of undelivered groups of each incomplete batch.
     remaining: BTreeMap<u64, u32>,
     bytes: usize,
 }
 
-impl Ledger {
-    /// Counts a group and its memory.
-    pub fn add(&mut self, item: &Item) {
+impl PendingBatches {
+    /// Adds a group to its batch's count, and charges its memory.
+    pub fn add(&mut self, item: &QueuedGroup) {
         self.bytes += item.cost();
         self.hold(item.batch);
     }
 
-    /// Keeps a batch incomplete until a matching call of [`Ledger::finish`].
+    /// Keeps a batch incomplete until a matching call of [`PendingBatches::finish`].
     pub fn hold(&mut self, batch: u64) {
         *self.remaining.entry(batch).or_insert_with(|| {
             self.bytes += BATCH_COST;

@@ -1,13 +1,13 @@
 //! Finds the changes after which rows can appear below the floor, so that it has to move back.
 
-use super::catalog::Layout;
+use super::catalog::PolledLayout;
 use super::history::Sequence;
-use super::key::Key;
-use super::origin::Change;
-use super::probe::Probe;
-use super::progress::Progress;
-use super::scan::Scan;
-use super::tracking::{Rule, Scale};
+use super::key::CursorKey;
+use super::origin::KeyChange;
+use super::probe::TableProbe;
+use super::progress::TableProgress;
+use super::scan::HorizonScan;
+use super::tracking::{Scale, TrackingRule};
 use crate::time::{Timestamp, UnixMicros};
 
 const DAY_MICROS: i64 = 24 * 3600 * 1_000_000;
@@ -15,7 +15,7 @@ const DAY_MICROS: i64 = 24 * 3600 * 1_000_000;
 const ZONE_MICROS: i64 = 15 * 3600 * 1_000_000;
 
 /// What follows from a probe, with its cause.
-pub(super) enum Setback {
+pub(super) enum Rewind {
     StartOver(&'static str),
     /// The rows above this value are read again.
     GoBack(Option<i64>, &'static str),
@@ -24,8 +24,8 @@ pub(super) enum Setback {
 /// Compares the table's definition with the saved one, and converts a cursor of version 1. Returns
 /// the cause if the table must be read again from its start.
 pub(super) fn by_definition(
-    progress: &mut Progress,
-    layout: &Layout,
+    progress: &mut TableProgress,
+    layout: &PolledLayout,
     UnixMicros(now): UnixMicros,
 ) -> Option<&'static str> {
     if let Some(floor) = progress.cursor.settled().filter(|_| !progress.origin.is_defined()) {
@@ -37,7 +37,9 @@ pub(super) fn by_definition(
     let knows_key = progress.origin.is_defined();
     let change = progress.origin.define(&layout.key);
     let names = &layout.identity.key_columns;
-    if knows_key && change == Change::Harmless && names.len() == progress.identity.key_columns.len()
+    if knows_key
+        && change == KeyChange::Harmless
+        && names.len() == progress.identity.key_columns.len()
     {
         // They are the same columns, whatever their names are now.
         progress.identity.key_columns.clone_from(names);
@@ -49,7 +51,7 @@ pub(super) fn by_definition(
     }
     // `now` must not get a later value in another column of times.
     let is_time = layout.rule.is_time() && knows_key;
-    if old.key_columns.first() != new.key_columns.first() && !is_time || change == Change::Kind {
+    if old.key_columns.first() != new.key_columns.first() && !is_time || change == KeyChange::Kind {
         progress.history.forget_start();
     }
     if (old.system_id, old.database) != (new.system_id, new.database) {
@@ -59,7 +61,7 @@ pub(super) fn by_definition(
     } else if old != new {
         Some("its tracking column, its key or the handling of read rows changed")
     } else {
-        let is_harmless = change == Change::Harmless || new.is_destructive();
+        let is_harmless = change == KeyChange::Harmless || new.is_destructive();
         (!is_harmless)
             .then_some("a column of its key was replaced, or got another type or collation")
     }
@@ -68,7 +70,12 @@ pub(super) fn by_definition(
 /// The value to which a floor of version 1 must go back, if rows can still appear below it. That
 /// version passed days that had not ended, and ran views and custom queries in UTC. `is_shifted`:
 /// they now run in another zone.
-fn convert_floor(rule: &Rule, floor: &Key, is_shifted: bool, now: i64) -> Option<String> {
+fn convert_floor(
+    rule: &TrackingRule,
+    floor: &CursorKey,
+    is_shifted: bool,
+    now: i64,
+) -> Option<String> {
     let micros = rule.rank(floor.wire())?;
     match rule.scale {
         Scale::Local | Scale::Date if is_shifted => Some(in_earliest_zone(micros)),
@@ -79,22 +86,22 @@ fn convert_floor(rule: &Rule, floor: &Key, is_shifted: bool, now: i64) -> Option
 
 /// Takes a probe. `has_sent`: rows were sent since the last one.
 pub(super) fn by_probe(
-    progress: &mut Progress,
-    layout: &Layout,
-    probe: &Probe,
-    (scan, has_sent, UnixMicros(now)): (&Scan, bool, UnixMicros),
-) -> Option<Setback> {
+    progress: &mut TableProgress,
+    layout: &PolledLayout,
+    probe: &TableProbe,
+    (scan, has_sent, UnixMicros(now)): (&HorizonScan, bool, UnixMicros),
+) -> Option<Rewind> {
     // A checkpoint of version 1 can have such a floor.
     let is_local = matches!(layout.rule.scale, Scale::Local | Scale::Date);
     let floor = progress.cursor.settled().filter(|_| is_local && scan.is_new());
     if floor.and_then(|key| layout.rule.rank(key.wire())) > Some(now.cast_signed() + ZONE_MICROS) {
-        return Some(Setback::GoBack(None, "its cursor lies in the future"));
+        return Some(Rewind::GoBack(None, "its cursor lies in the future"));
     }
     let values = (number(probe.top.as_ref()), number(progress.cursor.acked().0));
     if let Some(fork) = probe.wal.and_then(|wal| progress.origin.follow(wal, values, has_sent)) {
         progress.history.reset();
         let cause = "the server has lost rows that were read, and may use their values again";
-        return Some(Setback::GoBack(fork.floor, cause));
+        return Some(Rewind::GoBack(fork.floor, cause));
     }
     // Without `initial_offset` a destructive source reads the whole table in each pass.
     let has_bound = !layout.identity.is_destructive() || progress.low().is_some();
@@ -102,7 +109,7 @@ pub(super) fn by_probe(
     let read = number(scan.newest().or(progress.low())).max(progress.origin.newest);
     let before = progress.history.last_value();
     if progress.history.is_set_back(sequence, read) {
-        return Some(Setback::StartOver("the sequence of its tracking column was set back"));
+        return Some(Rewind::StartOver("the sequence of its tracking column was set back"));
     }
     let (before, last) = before.zip(sequence.last())?;
     let is_behind = &mut progress.origin.is_sequence_behind;
@@ -110,17 +117,17 @@ pub(super) fn by_probe(
     *is_behind = (*is_behind || last > before) && Some(last) < values.0.max(floor);
     let is_hidden =
         last > before && Some(last) < floor && Some(last) > number(progress.history.start());
-    is_hidden.then_some(Setback::GoBack(Some(before), "its sequence gives values below the cursor"))
+    is_hidden.then_some(Rewind::GoBack(Some(before), "its sequence gives values below the cursor"))
 }
 
 /// Rows lie ahead of a sequence that has given no value since they do.
-pub(super) fn is_sequence_unused(progress: &Progress, probe: &Probe) -> bool {
+pub(super) fn is_sequence_unused(progress: &TableProgress, probe: &TableProbe) -> bool {
     let newest = number(probe.top.as_ref().or(progress.cursor.settled()));
     let is_ahead = probe.sequence.and_then(Sequence::last).is_some_and(|last| Some(last) < newest);
     is_ahead && !progress.origin.is_sequence_behind
 }
 
-fn number(key: Option<&Key>) -> Option<i64> {
+fn number(key: Option<&CursorKey>) -> Option<i64> {
     key?.number()
 }
 
@@ -144,9 +151,10 @@ mod tests {
             (Scale::Local, "1970-01-10 00:00:00", false, None),
             (Scale::Instant, "1970-01-10 00:00:00+00", true, None),
         ] {
-            let mut rule = Rule::default();
+            let mut rule = TrackingRule::default();
             rule.scale = scale;
-            let got = convert_floor(&rule, &Key::of([floor, "7"]), is_shifted, 10 * DAY_MICROS);
+            let got =
+                convert_floor(&rule, &CursorKey::of([floor, "7"]), is_shifted, 10 * DAY_MICROS);
             assert_eq!(got.as_deref(), converted, "{floor}");
         }
     }

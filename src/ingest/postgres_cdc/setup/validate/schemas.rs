@@ -5,7 +5,7 @@ use super::super::{SetupOptions, sql};
 use super::{Identities, few, names};
 use crate::config::{Decoder, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres_cdc::schemas::{Coverage, Schema, Survey, Surveyed};
+use crate::ingest::postgres_cdc::schemas::{Coverage, Schema, SchemaInventory, Surveyed};
 use crate::status::advice::{sql_name, toml_text};
 
 /// The first version with `FOR TABLES IN SCHEMA`.
@@ -13,21 +13,21 @@ const SCHEMA_PUBLICATIONS: u32 = 150_000;
 
 /// Reports the schemas that do not exist.
 pub fn missing(catalog: Identities<'_>) -> Vec<Finding> {
-    let Identities { survey, options, .. } = catalog;
+    let Identities { inventory, options, .. } = catalog;
     // The last rows of a schema that was dropped may still be in the WAL.
     let goes_on = options.saved.is_some() && !catalog.lacks_publication();
     let level = if goes_on { Level::Warning } else { Level::Refusal };
     let finding = |schema: &Schema| {
         let missing = schema.missing(level)?;
-        Some(renamed(&schema.name, survey, options).unwrap_or(missing))
+        Some(renamed(&schema.name, inventory, options).unwrap_or(missing))
     };
-    survey.schemas.iter().filter_map(finding).collect()
+    inventory.schemas.iter().filter_map(finding).collect()
 }
 
 /// Refuses to pass over the rows of a missing schema whose tables still exist.
-fn renamed(was: &str, survey: &Survey, options: &SetupOptions) -> Option<Finding> {
+fn renamed(was: &str, inventory: &SchemaInventory, options: &SetupOptions) -> Option<Finding> {
     let Tables::List(entries) = &options.tables else { return None };
-    let now = survey.successor(was, &options.known)?;
+    let now = inventory.successor(was, &options.known)?;
     let heir = TableName::of_schema(now);
     let kept = entries.iter().filter(|it| it.schema != was && it.schema != now).chain([&heir]);
     let list: Vec<String> = kept.map(|it| toml_text(&it.to_string())).collect();
@@ -48,8 +48,8 @@ fn renamed(was: &str, survey: &Survey, options: &SetupOptions) -> Option<Finding
 
 /// Why the server or the role cannot create the publication of these entries. `sql` creates it.
 pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<Finding> {
-    let Identities { survey, options, .. } = catalog;
-    survey.schemas.first()?;
+    let Identities { inventory, options, .. } = catalog;
+    inventory.schemas.first()?;
     if server.version < SCHEMA_PUBLICATIONS {
         return Some(Finding::refusal(
             "publication_missing",
@@ -63,7 +63,7 @@ pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<F
             ),
         ));
     }
-    (!survey.is_superuser && !server.standby).then(|| {
+    (!inventory.is_superuser && !server.standby).then(|| {
         Finding::refusal(
             "publication_privileges",
             format!(
@@ -79,8 +79,8 @@ pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<F
 
 /// Checks that the publication covers later tables, and reports what the schemas contain.
 pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
-    let Identities { survey, options, publications, .. } = catalog;
-    let mut findings = Vec::from_iter(survey.unpublished(&options.publication));
+    let Identities { inventory, options, publications, .. } = catalog;
+    let mut findings = Vec::from_iter(inventory.unpublished(&options.publication));
     let is_old = server.version < SCHEMA_PUBLICATIONS;
     for finding in findings.iter_mut().filter(|it| is_old && it.code == "table_not_published") {
         finding.fix = "list the tables one by one; Postgres 14 cannot publish a schema, so only a \
@@ -91,15 +91,16 @@ pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     for coverage in [Coverage::Unlogged, Coverage::Misnamed] {
         // The unlogged partitions of a captured root have a finding already.
         let is_it = |it: &&Surveyed| it.coverage == coverage && !(has_roots && it.is_partition);
-        findings.extend(coverage.warning(&shown(survey.tables.iter().filter(is_it))));
+        findings.extend(coverage.warning(&shown(inventory.tables.iter().filter(is_it))));
     }
     let is_changed = match publications.first() {
         Some(publication) => publication.operations[1] || publication.operations[2],
         None => has_roots && (options.operations.update || options.operations.delete),
     };
-    for Schema { name, .. } in survey.schemas.iter().filter(|it| it.oid.is_some()) {
+    for Schema { name, .. } in inventory.schemas.iter().filter(|it| it.oid.is_some()) {
         let is_it = |it: &&Surveyed| it.coverage == Coverage::Captured && it.name.schema == *name;
-        let (entry, now) = (TableName::of_schema(name), shown(survey.tables.iter().filter(is_it)));
+        let (entry, now) =
+            (TableName::of_schema(name), shown(inventory.tables.iter().filter(is_it)));
         let now = if now.is_empty() { "no table yet".to_owned() } else { few(&now) };
         let found = format!("{entry} captures {now}, and every table that is created there");
         findings.extend(
@@ -165,11 +166,12 @@ mod tests {
         let mut setup = Setup::new(SetupOptions { tables, ..SetupOptions::new("slot", "pub") });
         let columns = ["pattern", "oid", "is_unpublished", "is_superuser", "wal_end"];
         let schema = ["sales", "7", is_unpublished, "on", "0/5000"].map(|it| Some(it.to_owned()));
-        let survey = [rows(&columns, vec![schema.to_vec()]), rows(&["table_id"], vec![])].concat();
+        let inventory =
+            [rows(&columns, vec![schema.to_vec()]), rows(&["table_id"], vec![])].concat();
         let mut step = setup.begin();
         while let Step::Ask(ask) = &step {
             step = match ask.sql.contains("AS pattern") {
-                true => setup.answer(Session::Query, Ok(survey.clone())),
+                true => setup.answer(Session::Query, Ok(inventory.clone())),
                 false => setup.answer(ask.on, fake.answer(ask)),
             };
         }

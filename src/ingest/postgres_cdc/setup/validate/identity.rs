@@ -11,7 +11,7 @@ use super::super::facts::{ColumnFact, Publication, Published, Table};
 use super::{few, quoted};
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres_cdc::schemas::Survey;
+use crate::ingest::postgres_cdc::schemas::SchemaInventory;
 use crate::status::advice::{is_inert, sql_name};
 
 /// What set-up knows about the captured tables.
@@ -21,7 +21,7 @@ pub struct Identities<'a> {
     pub columns: &'a [ColumnFact],
     pub publications: &'a [Publication],
     pub published: &'a [Published],
-    pub survey: &'a Survey,
+    pub inventory: &'a SchemaInventory,
     pub options: &'a SetupOptions,
 }
 
