@@ -642,9 +642,11 @@ fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, 
 }
 
 fn log_notice(source: &str, notice: Notice) {
+    // Users select log lines by their target, so it does not follow the module's name.
+    const LOG_TARGET: &str = "tidegate::control::provisioning";
     match notice {
-        Notice::Done(text) => tracing::info!(source, "{text}"),
-        Notice::Unusual(text) => tracing::warn!(source, "{text}"),
+        Notice::Done(text) => tracing::info!(target: LOG_TARGET, source, "{text}"),
+        Notice::Unusual(text) => tracing::warn!(target: LOG_TARGET, source, "{text}"),
     }
 }
 
