@@ -245,7 +245,7 @@ impl FeedDelivery {
     /// Marks the feed's state-file entry as changed, so that the commit lane includes it in its
     /// next save.
     pub fn save(&mut self, ctx: &mut Ctx<'_>) {
-        self.state.sequence = self.state.sequence + 1;
+        self.state.sequence += 1;
         self.has_state_entry = true;
         ctx.lane.mark();
     }
