@@ -1,8 +1,10 @@
-//! How long a request takes while none of our own bytes wait in a queue.
+//! Estimates the *base delay* of a path: how long a request takes while none of our own bytes wait
+//! in a queue. The controller treats any delay beyond it as queueing delay.
 //!
-//! The least time that was seen is only an upper bound, and it becomes wrong when the route changes
-//! or when another user of the link keeps its queue filled. The controller therefore *drains* the
-//! path now and then, as BBR does: it lowers the budget for one round, and measures again.
+//! The minimum time that was seen is only an upper bound. It also becomes outdated when the route
+//! changes, or when another user of the link keeps its queue filled. The controller therefore
+//! *drains* the path now and then, like the ProbeRTT phase of BBR: it lowers the budget for one
+//! round, so that the queue empties, and measures again.
 
 use std::time::Duration;
 
@@ -11,37 +13,44 @@ use super::sample::{TransferSample, least};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
-/// The queue that a long path is meant to have, as a part of its round trip and at least. Without
-/// any queue, the link would be idle whenever a request is a little late.
+/// The target queueing delay on a long path, as a fraction of its round-trip time. The target is
+/// not zero, because without any queue the link would be idle whenever a request is a little late.
 pub(super) const QUEUE_PART: f64 = 0.1;
+/// The lower limit of the target queueing delay on a long path.
 const LEAST_QUEUE: Duration = Duration::from_millis(5);
-/// The delay of a send is measured at its end, when its own bytes have lengthened the queue.
+/// Replaces `QUEUE_PART` for sends. It is larger because the delay of a send is measured at its
+/// end, when its own bytes have lengthened the queue.
 const SEND_QUEUE_PART: f64 = 0.4;
-/// The queue on a short path. There the queue is usually inside the server, which works more
-/// efficiently with large requests.
+/// The target queueing delay on a short path. It is generous, because there the queue is usually
+/// inside the server, which works more efficiently with large requests.
 const SHORT_PATH_QUEUE: Duration = Duration::from_millis(50);
-/// The bytes of a request may take this long to pass, or up to six times as long to make up
-/// this many round trips. A partition has one send in flight, so the link is idle for one round
-/// trip after each.
+/// The time that the transfer of one request's bytes may take. On a distant path it is extended to
+/// `LONGEST_ROUND_TRIPS` round trips, but at most to six times this value.
 const LONGEST_TRANSFER: Duration = Duration::from_secs(1);
+/// A request that lasts this many round trips gains little from being larger. A partition has one
+/// send in flight, so the link is idle for one round trip after each send, which is then about 5 %
+/// of the time.
 pub(super) const LONGEST_ROUND_TRIPS: u32 = 20;
-/// The time between two drains of a full path.
+/// The time between two drains while the path is saturated.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The same after a drain has found a longer delay, which may have been an accident.
+/// If a drain has measured a longer base delay than before, the path is drained again after this
+/// time, because the measurement may have been an outlier.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A long queue that outlasts this many reductions of the budget may not be ours.
+/// The path is drained after this many consecutive congested rounds. A delay that persists although
+/// the budget shrinks may not be caused by our own traffic.
 const PATIENT_ROUNDS: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct BaseDelay {
-    /// See [`QUEUE_PART`].
+    /// The target queueing delay as a fraction of the round-trip time. It depends on the direction.
     queue_part: f64,
-    /// The round trip of one packet.
+    /// The minimum round-trip time of a single packet since the latest drain.
     round_trip: Option<Duration>,
     /// The latency of the fastest request, which includes the server's disk and replicas.
     latency: Option<Duration>,
     /// The time of the latest drain, or of the first sample.
     measured_at: Option<Millis>,
+    /// Whether the latest drain measured a delay above the previous base delay plus the target.
     has_risen: bool,
     /// Consecutive rounds that have reduced the budget because of a long delay.
     congested_rounds: u32,
@@ -60,8 +69,12 @@ impl BaseDelay {
         self.round_trip.or(self.latency).unwrap_or_default()
     }
 
-    /// The time for which a request keeps no byte on the link, however small it is. The delay of a
-    /// send leaves out the server's time, and includes the queue that its own bytes form.
+    /// The part of a request's latency that does not depend on its size: one round trip plus the
+    /// server's processing time.
+    ///
+    /// The delay of a poll already includes both. The delay of a send comes from TCP, so it omits
+    /// the server's time and includes the queue that the send itself causes. For sends, this method
+    /// therefore adds the server's time to the kernel's minimum round-trip time.
     pub fn fixed_latency(&self, sample: &TransferSample) -> Duration {
         let server_time = self.latency.unwrap_or_default().saturating_sub(self.round_trip());
         sample.kernel_round_trip.map_or(self.round_trip(), |least| least + server_time)
@@ -82,7 +95,8 @@ impl BaseDelay {
         self.latency.unwrap_or_default() + round_trips.clamp(LONGEST_TRANSFER, 6 * LONGEST_TRANSFER)
     }
 
-    /// Takes the sample of an ordinary round, and returns its queueing delay.
+    /// Updates the minimums with the sample of a round that was not a drain, and returns the
+    /// queueing delay of that round.
     pub fn handle_round(&mut self, now: Millis, sample: &TransferSample) -> Duration {
         self.measured_at.get_or_insert(now);
         let delay = self.delay_of(sample);
@@ -108,7 +122,8 @@ impl BaseDelay {
             || (self.has_risen && age >= RECHECK_INTERVAL)
     }
 
-    /// Takes the sample of a round that has drained the path.
+    /// Replaces the minimums with the sample of a round that has drained the path. This is the only
+    /// way in which the base delay can rise.
     pub fn handle_drain(&mut self, now: Millis, sample: &TransferSample) {
         let expected = self.round_trip() + self.target_queue();
         let delay = self.delay_of(sample);

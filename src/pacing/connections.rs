@@ -1,65 +1,76 @@
 //! Decides over how many connections a backlog is read from a distant cluster.
 //!
-//! The number follows from the measured rate, because each connection carries one range. That
-//! suffices unless losses keep the TCP windows far below the size of a range. The link then has no
-//! queue although requests take several round trips, and more connections are tried. They stay only
-//! if they raise the rate, because a link that drops its excess without queueing looks the same.
+//! Each connection carries one range (a read-ahead poll of `RANGE_BYTES`) at a time, so the number
+//! normally follows from the bandwidth-delay product. That number is too low if packet loss keeps
+//! each TCP window far smaller than a range. The symptom is that requests take several round trips
+//! although the link has no queue. This module then runs a *trial* with twice the connections. It
+//! keeps them only if the rate rises, because a saturated link that drops packets instead of
+//! queueing them shows the same symptom.
 
 use std::time::Duration;
 
 use super::RANGE_BYTES;
 use crate::time::Millis;
 
-/// While some requests wait for their round trip, the others keep the link busy. With fewer
-/// connections, each reply is a burst that a small buffer on the path cannot hold.
+/// The minimum number of connections. While some requests wait for their round trip, the others
+/// keep the link busy. With fewer connections, each reply would be a burst that a small buffer on
+/// the path cannot hold.
 const FEWEST: usize = 6;
 /// No configuration allows a shard more connections than this.
 const MOST_PER_SHARD: usize = 256;
-/// There are connections for the bytes of this many round trips, so that the rate can grow.
-/// During the start they are opened further ahead, because their logins take seconds.
+/// Enough connections are opened to carry the bytes of this many round trips at the measured rate,
+/// so that the rate has room to grow.
 const ROUND_TRIPS_PER_RANGE: f64 = 3.0;
+/// Replaces `ROUND_TRIPS_PER_RANGE` during startup, while the rate grows quickly. Connections are
+/// then opened further in advance, because their logins take seconds.
 const ROUND_TRIPS_AT_START: f64 = 6.0;
-/// New connections need this long to log in and to open their windows, or this many round trips.
+/// A trial lasts for this time or for `TRIAL_ROUND_TRIPS` round trips, whichever is longer. New
+/// connections need that long to log in and to grow their TCP windows.
 const TRIAL: Duration = Duration::from_millis(1500);
 const TRIAL_ROUND_TRIPS: u32 = 16;
-/// Twice the connections must raise the rate by this factor.
+/// A trial succeeds if doubling the connections raises the rate by at least this factor.
 const GAIN: f64 = 1.15;
-/// The pause after a trial without that gain.
+/// The time after a failed trial during which no other trial starts.
 const HOLD: Duration = Duration::from_secs(30);
 
-/// What one round of the controller has shown.
+/// The measurements of one controller round that determine the number of connections.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathLoad {
-    /// Bytes per second.
+    /// The measured throughput in bytes per second.
     pub rate: f64,
     pub round_trip: Duration,
-    /// The link has a queue.
+    /// Whether a recent round has measured queueing delay.
     pub has_queue: bool,
-    /// Requests of the largest allowed size take about two round trips or more.
+    /// Whether the requests that the budget limits take about two round trips or more.
     pub has_slow_requests: bool,
-    /// The rate has not met its limit yet.
+    /// Whether the controller is in its startup phase, so the path's capacity is not known yet.
     pub is_starting: bool,
     pub shards: usize,
 }
 
+/// Chooses the number of connections. It judges the rate in periods of the length of one trial.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionCount {
-    /// The number that the bytes in flight need.
+    /// The number of connections that the bandwidth-delay product requires.
     for_bytes: usize,
-    /// The number that trials have found.
+    /// The number of connections that trials have found useful to make up for packet loss.
     for_losses: usize,
-    /// The smoothed rate.
+    /// The moving average of the rate, in bytes per second.
     rate: f64,
     period_ends_at: Millis,
     rate_before_period: f64,
-    /// What the rounds of the current period have shown.
+    /// Whether any round of the current period had `PathLoad::has_queue` set.
     had_queue: bool,
+    /// Whether any round of the current period had `PathLoad::has_slow_requests` set.
     had_slow_requests: bool,
-    /// Set during a trial.
+    /// The values from before the current trial, or `None` if no trial is running.
     before_trial: Option<Baseline>,
+    /// No trial starts before this time, because the previous one has failed.
     held_until: Millis,
 }
 
+/// The state before a trial. The trial is judged against `rate`, and a failure restores
+/// `for_losses`.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     for_losses: usize,
@@ -67,7 +78,7 @@ struct Baseline {
 }
 
 impl ConnectionCount {
-    /// The connections of all shards together.
+    /// The number of connections for all shards together.
     pub fn total(&self) -> usize {
         self.for_bytes.max(self.for_losses).max(FEWEST)
     }
@@ -78,7 +89,8 @@ impl ConnectionCount {
         let is_open = load.is_starting && !load.has_queue;
         let round_trips = if is_open { ROUND_TRIPS_AT_START } else { ROUND_TRIPS_PER_RANGE };
         let for_bytes = (useful * round_trips / RANGE_BYTES as f64) as usize;
-        // The rate of one round is noisy, and a connection that has been given up costs a login.
+        // The number rises at once but falls slowly, because the rate of one round is noisy, and
+        // replacing a closed connection costs a login.
         self.for_bytes = for_bytes.max(self.for_bytes.saturating_sub(1 + self.for_bytes / 16));
         self.had_queue |= load.has_queue;
         self.had_slow_requests |= load.has_slow_requests;
@@ -94,10 +106,12 @@ impl ConnectionCount {
         self.had_slow_requests = false;
     }
 
+    /// Undoes a failed trial, gives up connections that are no longer needed, or starts a trial.
     fn end_period(&mut self, now: Millis, shards: usize) {
         let trial = self.before_trial.take();
         let failed = trial.filter(|before| self.rate < before.rate * GAIN);
-        // While TCP's windows are still opening, the rate would rise without a trial too.
+        // No trial starts while the rate is still doubling. TCP's windows are growing then, so the
+        // trial would appear to succeed even if the new connections were useless.
         let is_rising = trial.is_none() && self.rate > self.rate_before_period * 2.0;
         if let Some(before) = failed {
             self.for_losses = before.for_losses;

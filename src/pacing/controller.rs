@@ -1,14 +1,16 @@
-//! Adjusts the budget of one path.
+//! Adjusts the budget (the limit on the bytes in flight) of one path, from the shards' reports.
 //!
-//! The controller works in rounds. A round ends when enough of the requests that began in it have
-//! been answered, and the queueing delay that they met decides the next budget:
+//! This is delay-based congestion control, and it works in *rounds*. A round ends when enough of
+//! the requests that began in it have been answered. Their queueing delay, which is their delay
+//! beyond that of an empty path, decides the next budget:
 //!
-//! * Without a queue the budget grows, provided that it has limited a request. An idle topic or a
-//!   slow producer therefore neither raises nor lowers it.
-//! * With a queue above the target it shrinks, but never below what the measured rate needs: the
-//!   bytes of one round trip, plus one request.
+//! * Without queueing delay the budget grows, provided that it has limited a request. An idle topic
+//!   or a slow producer therefore neither raises nor lowers it.
+//! * With a delay above the target the budget shrinks, but normally not below what the measured
+//!   rate needs: the bandwidth-delay product plus one request.
 //!
-//! Lost packets are no signal. A long link loses some at random, and TCP reacts to them already.
+//! Packet loss is not used as a signal. A long link loses some packets at random, and TCP already
+//! reacts to them.
 
 use std::time::Duration;
 
@@ -20,75 +22,92 @@ use super::{Direction, Grant, SMALLEST_REQUEST};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
-/// The first budget. A link of 256 kbit/s carries it in two seconds.
+/// The initial budget. It is small enough that a link of 256 kbit/s carries it in two seconds.
 const FIRST_BUDGET: u64 = 4 * SMALLEST_REQUEST;
-/// The growth in each round until the first queue appears. A round takes two round trips, so this
-/// is the pace of TCP's slow start.
+/// The factor by which the budget grows in each round until the first queue appears. A round takes
+/// two round trips, so the budget doubles per round trip, as in TCP's slow start.
 const STARTUP_GROWTH: f64 = 4.0;
-/// The growth in the first, second, … consecutive round without a queue. It begins gently, because
-/// the queue of a full link also runs empty now and then.
+/// The factors by which the budget grows after startup, in the first, second and later consecutive
+/// rounds without a queue. The first factors are small, because the queue of a saturated link also
+/// runs empty now and then.
 const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
-/// Beyond this many round trips at the measured rate, the budget grows by [`SLOW_GROWTH`] at most.
-/// TCP's windows are the limit then, and a budget far ahead of them would flood the link later.
-/// Sends need more, because BBR spreads each of them over time.
+/// A budget for polls may grow quickly up to this multiple of the bandwidth-delay product, and
+/// beyond it by at most [`SLOW_GROWTH`] per round. TCP's windows limit the rate at that point, and
+/// a budget far ahead of them would flood the link once they have grown.
 const FAST_READ_ROUND_TRIPS: f64 = 1.9;
+/// The same multiple for sends. It is larger because BBR paces the packets of each send over time.
 const FAST_WRITE_ROUND_TRIPS: f64 = 3.45;
+/// The growth factor per round for a budget that already exceeds what the measured rate justifies.
 const SLOW_GROWTH: f64 = 1.05;
-/// During the start, the budget may be this many times the bytes in flight, as long as each round
-/// raises the rate and no queue has appeared.
+/// During startup, the budget may grow to this multiple of the bytes in flight, as long as each
+/// round raises the rate and no queue has appeared.
 const RISING_GROWTH: f64 = 1.6;
-/// The factor for such a budget of polls, while the link has a queue now and then. A poll is sent
-/// when its connection has just run empty, so it can miss the queue that the others keep.
+/// The factor by which a budget for polls shrinks per round if more bytes are in flight than the
+/// rate justifies, and a queue was seen recently. The current round's delay is not enough to go by:
+/// a poll is sent when its connection has just run empty, so it can miss the queue that the other
+/// connections cause.
 const SLOW_DECLINE: f64 = 0.93;
-/// The least factor for a budget of sends. BBR's own probes lengthen the queue for a moment.
+/// While latency is moderate, the queueing delay cuts a budget for sends by no more than this
+/// factor per round. The delay may come from BBR's own bandwidth probes, which are brief.
 const GENTLE_CUT: f64 = 0.85;
-/// If the first requests pass without any delay of their own, the link is fast, and the budget
-/// jumps to this size. The delay counts as at least the given seconds.
+/// If the first requests pass with almost no added delay, the link is fast, and the budget jumps to
+/// this size instead of growing round by round.
 const FAST_START_BUDGET: f64 = (768 << 10) as f64;
+/// The added delay, in seconds, up to which the budget jumps to the whole `FAST_START_BUDGET`. With
+/// a longer delay, the jump shrinks with the square of that delay.
 const LEAST_BURST_DELAY: f64 = 0.004;
-/// No daemon has this much memory for requests.
+/// An upper bound that only keeps the budget finite. No daemon has this much memory for requests.
 const LARGEST_BUDGET: f64 = (1_u64 << 40) as f64;
-/// Feeds take turns rather than divide the budget into more requests than this, or than there are
-/// connections. A request of [`EFFICIENT_BYTES`] is large enough in any case.
+/// The budget is divided into at most this many requests, or into one per connection if that is
+/// more. Further feeds wait for their turn, so that requests do not become inefficiently small.
 const MOST_SMALL_REQUESTS: usize = 8;
+/// A request of this size is always efficient, so a large budget may be divided into any number of
+/// such requests.
 const EFFICIENT_BYTES: u64 = 1 << 20;
-/// The least length of a round, which bounds the work of the control thread.
+/// The minimum duration of a round, which bounds the work of the control thread. It does not apply
+/// while the budget is growing during startup.
 const SHORTEST_ROUND: Duration = Duration::from_millis(20);
-/// A path counts as full for this long after a round that has shown it, or for this many requests.
+/// After a round has found the path saturated, it counts as saturated for this time or for
+/// `FULL_FOR_REQUESTS` times the mean latency of a request, whichever is longer.
 const FULL_FOR: Duration = Duration::from_secs(3);
 const FULL_FOR_REQUESTS: f64 = 6.0;
-/// A queue counts as recent for this long.
+/// After a round has measured queueing delay, the path counts as having a recent queue this long.
 const QUEUE_MEMORY: Duration = Duration::from_secs(6);
-/// Over a long link with a recent queue, a budget is spread over this many round trips.
+/// On a long path with a recent queue, a shard staggers its requests over this many round trips.
+/// See `Grant::spread`.
 const SPREAD_ROUND_TRIPS: f64 = 1.3;
-/// A smaller reply may arrive in one piece even over a full link.
+/// A reply below this size may arrive in one burst even over a saturated link, so its timing does
+/// not tell whether the link or the server is the bottleneck.
 const STREAMED_BYTES: f64 = (256 << 10) as f64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PacingPhase {
+    /// The budget grows quickly, until a queue persists for two rounds or the path is drained.
     Startup,
+    /// The budget is adjusted to keep the queueing delay near its target.
     Steady,
-    /// The budget is `bytes` until the queue is surely empty. See [`BaseDelay`].
-    Drain {
-        bytes: u64,
-    },
+    /// The budget is lowered to `bytes` for one round, so that the queue empties and the base delay
+    /// can be measured again. See [`BaseDelay`].
+    Drain { bytes: u64 },
 }
 
-/// What the requests of one round have shown, in bytes and seconds.
+/// The measurements of one finished round. Sizes are in bytes, and times are in seconds.
 #[derive(Clone, Copy, Debug)]
 struct RoundOutcome {
     sample: TransferSample,
     finished: TransferSample,
     /// The bytes in flight on all shards.
     in_flight: f64,
+    /// The queueing delay of this round.
     queue: f64,
-    /// The lesser of the queues of this round and the previous one. A round has only a few
-    /// requests, so a single long delay may be an accident.
+    /// The smaller of the queueing delays of this round and the previous one. A round has only a
+    /// few requests, so a single long delay may be an outlier.
     lasting_queue: f64,
 }
 
 impl RoundOutcome {
-    /// Bytes per second, by Little's law.
+    /// The throughput in bytes per second. By Little's law, it equals the bytes in flight divided
+    /// by their latency.
     fn rate(&self) -> f64 {
         self.in_flight / self.finished.latency().max(self.sample.latency())
     }
@@ -104,6 +123,7 @@ impl RoundOutcome {
     }
 }
 
+/// Computes the budget for one direction of the path to one cluster, and each shard's grant.
 #[derive(Debug)]
 pub(crate) struct PathController {
     direction: Direction,
@@ -112,23 +132,26 @@ pub(crate) struct PathController {
     round: u32,
     /// The round does not end before this time.
     round_lasts_until: Millis,
+    /// The measurements of the requests that began in the current round.
     sample: TransferSample,
     /// See [`TransferReport::finished`].
     finished: TransferSample,
-    /// The rate in the previous round.
+    /// The throughput in the previous round, in bytes per second.
     rate: f64,
     /// The mean latency in the previous round.
     latency: Duration,
     /// The queueing delay in the previous round, in seconds.
     queue: f64,
-    /// Consecutive rounds in which the budget was the limit and no queue formed.
+    /// The number of consecutive rounds in which the budget limited requests and no queue formed.
     calm_rounds: usize,
     base: BaseDelay,
     connections: ConnectionCount,
     shares: ShardShares,
-    /// Some round has met a queue within the time before this one.
+    /// Until this time, the path counts as having a recent queue. See `QUEUE_MEMORY`.
     queue_seen_until: Millis,
+    /// Until this time, grants say that the path is saturated.
     full_until: Millis,
+    /// Until this time, grants say that the network link is the cause of the saturation.
     link_full_until: Millis,
 }
 
@@ -155,7 +178,7 @@ impl PathController {
         }
     }
 
-    /// The budget that holds in the current round.
+    /// The budget that applies in the current round. It is lower than `budget` during a drain.
     fn current_budget(&self) -> u64 {
         match self.phase {
             PacingPhase::Drain { bytes } => bytes,
@@ -163,7 +186,7 @@ impl PathController {
         }
     }
 
-    /// A shard's part of the budget.
+    /// Returns the current share of the budget for `shard`, with the rules for using it.
     pub fn grant(&self, now: Millis, shard: u16) -> Grant {
         let budget = self.current_budget();
         let ShardShare { parts, turn } = self.shares.share(budget, shard);
@@ -197,7 +220,9 @@ impl PathController {
         }
     }
 
-    /// Takes a shard's report. Returns whether every shard needs a new [`PathController::grant`].
+    /// Adds a shard's report to the current round, and ends the round once half of the bytes in
+    /// flight have been measured. Returns whether every shard needs a new
+    /// [`PathController::grant`].
     pub fn handle_report(&mut self, now: Millis, shard: u16, report: TransferReport) -> bool {
         let has_joined = self.shares.handle_report(now, shard, &report);
         let patience = self.base.longest_latency() + self.latency;
@@ -215,6 +240,8 @@ impl PathController {
         has_joined || has_left || ends_round || has_new_turns
     }
 
+    /// Computes the next budget and the number of connections from the round's measurements, and
+    /// decides whether the next round drains the path.
     fn end_round(&mut self, now: Millis, in_flight: f64) {
         let sample = std::mem::take(&mut self.sample);
         let finished = std::mem::take(&mut self.finished);
@@ -258,7 +285,9 @@ impl PathController {
             self.connections.handle_round(now, load);
         }
         if outcome.is_bulk() && self.base.needs_drain(now, now < self.full_until) {
-            // The round trip of a send includes the queue that its own bytes form.
+            // A drain lowers the budget to a fraction of the bandwidth-delay product. Sends need a
+            // smaller fraction, because their measured round trip includes the queue that their own
+            // bytes form.
             let part = if self.direction == Direction::Write { 0.125 } else { 0.5 };
             let bytes = (part * outcome.rate() * round_trip.as_secs_f64()).min(self.budget);
             let bytes = (bytes as u64).max(SMALLEST_REQUEST);
@@ -269,6 +298,7 @@ impl PathController {
         }
     }
 
+    /// Records whether the path is saturated, and whether the link or the server is the bottleneck.
     fn detect_full_path(&mut self, now: Millis, outcome: &RoundOutcome, has_queue: bool) {
         let sample = &outcome.sample;
         let is_slow = self.latency > self.base.longest_latency().mul_f64(0.75);
@@ -276,9 +306,10 @@ impl PathController {
             return;
         }
         self.full_until = now + FULL_FOR.max(self.latency.mul_f64(FULL_FOR_REQUESTS));
-        // The delay of a send is measured by TCP, so its queue is in the network. The delay of a
-        // poll includes the server's time. But a busy server's replies arrive in short bursts,
-        // whereas some reply is arriving over a full link nearly all the time.
+        // TCP measures the delay of a send, so a queue that a send meets is in the network. The
+        // delay of a poll also includes the server's time, so it needs another test: the replies of
+        // a busy server arrive in short bursts, whereas on a saturated link some reply is arriving
+        // nearly all the time.
         let is_streaming = sample.transfer_time() * outcome.requests() >= sample.latency() / 2.0;
         let is_unclear = sample.size() < STREAMED_BYTES && self.base.round_trip() >= LONG_PATH;
         if has_queue && (self.direction == Direction::Write || is_streaming || is_unclear) {
@@ -286,7 +317,8 @@ impl PathController {
         }
     }
 
-    /// The most that the measured rate justifies as the next budget.
+    /// The upper limit for the next budget. It is a multiple of the bandwidth-delay product, but a
+    /// budget that is already above that multiple changes only gradually.
     fn ceiling(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
         let round_trip = self.base.fixed_latency(&outcome.sample) + self.base.target_queue();
         let has_met_queue = now < self.queue_seen_until;
@@ -301,14 +333,16 @@ impl PathController {
                 (RISING_GROWTH * outcome.in_flight / self.budget).max(SLOW_GROWTH)
             }
             (Direction::Read, true) if outcome.in_flight > justified => SLOW_DECLINE,
-            // A budget that is not used up, as at the end of a backlog, is not the queue's cause.
+            // The bytes in flight are within what the rate justifies, as at the end of a backlog.
+            // The budget did not cause the queue then, so it need not shrink.
             (Direction::Read, true) => 1.0,
             _ => SLOW_GROWTH,
         };
         justified.max(self.budget * factor)
     }
 
-    /// The budget that the link surely bears, judged by how long it delays one small burst.
+    /// Returns a budget that the link can safely carry during startup, judged by how much it has
+    /// delayed the first small burst of requests. Returns zero if they were too small to tell.
     fn fast_start(&self, outcome: &RoundOutcome) -> f64 {
         let burst_delay = match self.direction {
             Direction::Read => outcome.sample.latency() - self.base.round_trip().as_secs_f64(),
@@ -319,14 +353,18 @@ impl PathController {
         if is_measured { FAST_START_BUDGET * part * part } else { 0.0 }
     }
 
+    /// Computes the budget for the next round from the queueing delay and the rate of this one.
     fn next_budget(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
         let RoundOutcome { sample, in_flight, queue, lasting_queue, .. } = *outcome;
         let round_trip = self.base.round_trip().as_secs_f64();
         let target = self.base.target_queue().as_secs_f64();
-        // A change of the budget by some part changes the latency, and with it the queue, by the
-        // same part. Half of that correction is made in one round, because the queue is noisy.
+        // Changing the budget by some percentage changes the latency by the same percentage, and
+        // the difference is all queueing delay. Each round makes only half of the change that would
+        // reach the target, because the measured delay is noisy.
         let correction = 1.0 + (target - queue) / sample.latency().max(target) / 2.0;
-        // A request that is alone gains little once it lasts for many round trips.
+        // The measured rate needs the bandwidth-delay product, a small queue and one more request.
+        // The size of that request is capped, because a single request gains little throughput once
+        // it lasts for many round trips.
         let fixed_latency = self.base.fixed_latency(&sample).as_secs_f64();
         let long_enough = fixed_latency * f64::from(LONGEST_ROUND_TRIPS);
         let request = sample.size().min(outcome.rate() * long_enough);
@@ -334,7 +372,8 @@ impl PathController {
         let factor = match (self.phase, self.calm_rounds) {
             (PacingPhase::Startup, 1..) => STARTUP_GROWTH,
             (_, rounds @ 1..) => correction.max(GROWTH[rounds.min(GROWTH.len()) - 1]),
-            // A queue cannot outgrow its buffer, so a long one understates the excess.
+            // A queue cannot grow beyond the buffer that holds it, so a long delay understates how
+            // far the budget is too large. The ratio is squared to cut the budget faster.
             _ if lasting_queue > 2.0 * target => {
                 let by_queue = ((round_trip + target) / (round_trip + lasting_queue)).powi(2);
                 by_queue.min((needed / in_flight).sqrt())
@@ -343,7 +382,8 @@ impl PathController {
             _ if queue > target => correction.max(0.95),
             _ => correction,
         };
-        // A poll that is alone never meets a queue, because the only queue is its own reply.
+        // A single poll in flight never measures a queue, because the only queue is its own reply.
+        // Its transfer time limits the budget instead.
         let is_lone_poll = self.direction == Direction::Read && outcome.requests() < 1.5;
         let factor = match is_lone_poll {
             true => factor.min(long_enough.max(target) / sample.transfer_time().max(1e-6)),
@@ -359,8 +399,11 @@ impl PathController {
             budget = budget.max(self.fast_start(outcome));
         }
         if !sample.was_limited {
+            // A budget that has limited no request must not grow, since nothing shows that the path
+            // could carry more.
             budget = if outcome.is_bulk() { budget.min(self.budget) } else { self.budget };
         }
+        // Whatever the queueing delay says, keep the latency of requests below `longest_latency`.
         let headroom = self.base.longest_latency().as_secs_f64() / sample.latency();
         if headroom < 1.0 && outcome.is_bulk() {
             budget.min(in_flight * headroom)

@@ -1,8 +1,9 @@
-//! Keeps the link to a cluster full without flooding it.
+//! Limits the bytes in flight to keep the network link to a cluster busy without flooding it.
 //!
 //! Each direction of the path to a cluster has one *budget*: the bytes of all polls, or of all
-//! sends, that may be in flight at once. A budget that is too small leaves the link idle. One that
-//! is too large only lengthens the queue in front of the link, which delays its other users.
+//! sends, that may be in flight at once. It resembles TCP's congestion window, but all connections
+//! of the daemon share it. A budget that is too small leaves the link idle. One that is too large
+//! only lengthens the queue in front of the link, which delays its other users.
 //!
 //! ```text
 //! shard:    InFlightWindow ──TransferReport──▶ PathController    :control thread
@@ -28,12 +29,12 @@ pub(crate) use self::controller::PathController;
 pub(crate) use self::sample::TransferReport;
 pub(crate) use self::window::{InFlightWindow, PacedTransfer};
 
-/// The budget never limits a request to fewer bytes than this. The headers of a request and its
-/// reply take about 800 bytes, which is 5 % of this size.
+/// The budget never limits a request to fewer bytes than this. Smaller requests would waste the
+/// link, because the headers of a request and its reply take about 800 bytes, 5 % of this size.
 pub(crate) const SMALLEST_REQUEST: u64 = 16 << 10;
-/// The usual size of a range, which is a poll that reads ahead over a connection of its own.
-/// Ranges are handed on in order, so a lost packet delays all later ranges until its own has
-/// arrived, and that takes longer the larger the range is.
+/// The usual size of a *range*, which is a poll that reads ahead over a connection of its own.
+/// Ranges are delivered in offset order, so a lost packet in one range delays all later ranges
+/// until that range is complete (head-of-line blocking). Larger ranges lengthen this delay.
 pub(crate) const RANGE_BYTES: u64 = 2 << 20;
 
 /// Which way the messages travel.
@@ -53,45 +54,52 @@ pub(crate) struct PathKey {
     pub direction: Direction,
 }
 
-/// The round trip of a connection, as its kernel measures it.
+/// The round-trip time of a TCP connection, as the kernel measures it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TcpRoundTrip {
-    /// The mean over the latest packets.
+    /// The moving average over the latest packets (TCP's SRTT).
     pub smoothed: Duration,
+    /// The minimum that the kernel has seen on this connection.
     pub least: Duration,
 }
 
-/// A shard's part of the budget of one path.
+/// The share of a path's budget that the controller gives to one shard, with the rules for using
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
-    /// The controller's round. Only the requests that begin in a round show its budget's effect.
+    /// The number of the controller's current round of measurement. The shard records it with each
+    /// request, because only the requests that begin in a round show the effect of its budget.
     pub round: u32,
     /// The bytes that the shard may have in flight.
     pub bytes: u64,
-    /// Set while the shards take turns. Each new number allows one request.
+    /// Set while the budget is too small to divide, so that the shards must take turns. The shard
+    /// may begin one request each time that this number changes.
     pub turn: Option<u32>,
-    /// When many feeds compete, they take turns at requests of this size instead of smaller ones.
+    /// The request size below which the shard does not divide its share any further. When more
+    /// feeds compete, they wait for each other instead of making smaller requests.
     pub efficient_request: u64,
-    /// Requests begin one after another, so that `bytes` go out within this time. Requests that
-    /// begin together also end together, and would leave the link idle for a round trip.
+    /// The shard staggers its requests so that `bytes` are spread over this time. Requests that
+    /// begin together also end together, and would then leave the link idle for a round trip.
     pub spread: Duration,
-    /// The connections over which the shard may read a backlog.
+    /// The number of connections over which the shard may read a backlog.
     pub connections: usize,
     /// After this long, a request no longer counts as in flight. Otherwise a partition whose server
     /// does not answer would hold up all the others.
     pub overdue_after: Duration,
-    /// The least time between two reports of a shard that the budget limits.
+    /// The minimum time between two reports of a shard while the budget limits its requests.
     pub report_interval: Duration,
-    /// The path is long, so that its queue is kept short.
+    /// Whether the round-trip time is at least `LONG_PATH`. The controller tolerates less queueing
+    /// delay on such a path than on a local one.
     pub is_long: bool,
-    /// More bytes in flight would only wait in a queue.
+    /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
     pub is_full: bool,
-    /// That queue is in front of the link, and not inside the server.
+    /// Whether the path is saturated because of the network link, and not because of the server.
     pub is_link_full: bool,
 }
 
-/// How many requests of `size` fit into `budget`. The last one may exceed it by three quarters of
-/// its size, because on a thin link one request less would leave the link idle.
+/// Returns how many requests of `size` bytes fit into `budget`, and at least one. The last request
+/// may exceed the budget by three quarters of its size, because on a slow link one request fewer
+/// would leave the link idle.
 fn requests_within(budget: u64, size: u64) -> u64 {
     ((budget + size * 3 / 4) / size).max(1)
 }

@@ -1,23 +1,27 @@
-//! What a shard has measured about its requests on one path.
+//! The measurements that a shard takes of its requests on one path, and the report that carries
+//! them to the controller.
 
 use std::ops::AddAssign;
 use std::time::Duration;
 
-/// One request that has been answered, or that is overdue.
+/// The measurements of one request that has been answered, or that is overdue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FinishedTransfer {
     pub bytes: u64,
     /// The time from the request until the end of its reply.
     pub latency: Duration,
-    /// The round trip of one packet at that time, if it is known. Unlike the latency, it does not
-    /// grow with the size of the request, or when losses keep the connection's TCP window small.
+    /// The round-trip time of a single packet during the request, if it is known. For a poll this
+    /// is the time until the first byte of the reply, and for a send it is TCP's smoothed
+    /// round-trip time. Unlike `latency`, it does not include the time to transfer the request's
+    /// bytes.
     pub delay: Option<Duration>,
-    /// The least round trip that the kernel has seen on the connection of a send.
+    /// The minimum round-trip time that the kernel has seen on the connection. Only sends have it.
     pub kernel_round_trip: Option<Duration>,
 }
 
-/// The sums over some requests. Their means are weighted by bytes, so that many small requests do
-/// not hide what happens to the large ones.
+/// The accumulated measurements of several requests. Each `weighted_` field is the sum of a value
+/// multiplied by the request's bytes. The means are thus weighted by size, so that many small
+/// requests do not hide what happens to the large ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TransferSample {
     pub bytes: f64,
@@ -27,23 +31,24 @@ pub(super) struct TransferSample {
     least_delay: Option<Duration>,
     pub least_latency: Option<Duration>,
     pub kernel_round_trip: Option<Duration>,
-    /// The budget has delayed a request or reduced its size.
+    /// Whether the budget has delayed one of these requests, or probably reduced its size.
     pub was_limited: bool,
 }
 
-/// A shard's message to the controller of a path.
+/// The measurements and the demand that a shard sends to the controller of a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferReport {
-    /// The round in which the sampled requests began.
+    /// The round in which the requests of `sample` began.
     pub(super) round: u32,
     pub(super) sample: TransferSample,
     /// All requests that have ended since the previous report, whenever they began. A round ends
     /// before its slowest requests do, so `sample` alone would overstate the rate.
     pub(super) finished: TransferSample,
-    /// The mean bytes that the shard had in flight when its latest requests began.
+    /// The mean number of bytes that the shard had in flight when its latest requests began.
     pub(super) in_flight: u64,
-    /// The number of the shard's latest turn that is over, and whether it waits for another one.
+    /// The number of the latest turn that the shard has finished. See `Grant::turn`.
     pub(super) ended_turn: u32,
+    /// Whether the shard asks for another turn.
     pub(super) wants_turn: bool,
 }
 
@@ -62,26 +67,29 @@ impl TransferSample {
         };
     }
 
-    /// The mean bytes of a request.
+    /// The mean size of a request in bytes.
     pub fn size(&self) -> f64 {
         self.weighted_size / self.bytes
     }
 
-    /// The mean latency in seconds. It is never zero, so that it can divide.
+    /// The mean latency in seconds. It is never zero, so that callers can divide by it.
     pub fn latency(&self) -> f64 {
         (self.weighted_latency / self.bytes).max(1e-5)
     }
 
-    /// The delay that the requests have in common. A queue in front of the link delays all of them,
-    /// whereas a pause of the server delays only some, so this is usually the least delay. But if
-    /// the requests travel as a convoy, its first one meets no queue. The result is therefore at
-    /// most `spread` below the mean.
+    /// Estimates the delay that all the requests have in common.
+    ///
+    /// A queue in front of the link delays every request, whereas a pause of the server delays only
+    /// some, so the minimum delay is usually the best estimate. But when requests travel in a
+    /// burst, the first one meets no queue, and the minimum is too low. The result is therefore
+    /// never more than `spread` below the mean.
     pub fn common_delay(&self, spread: Duration) -> Option<Duration> {
         let mean = Duration::from_secs_f64(self.weighted_delay / self.bytes);
         self.least_delay.map(|least| least.max(mean.saturating_sub(spread)))
     }
 
-    /// The mean seconds that a request's own bytes took to pass.
+    /// The mean time in seconds that a request spent transferring its own bytes, which is its
+    /// latency minus its delay.
     pub fn transfer_time(&self) -> f64 {
         (self.weighted_latency - self.weighted_delay) / self.bytes
     }
@@ -100,7 +108,7 @@ impl AddAssign for TransferSample {
     }
 }
 
-/// The lesser of the times that are known.
+/// Returns the smaller of two times, ignoring one that is unknown.
 pub(super) fn least(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
     one.into_iter().chain(other).min()
 }

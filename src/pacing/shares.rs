@@ -1,8 +1,8 @@
 //! Divides the budget of a path among the shards.
 //!
-//! The shards that the budget limits get equal parts. On a thin link a part would be smaller than
-//! one request. The shards then take turns: a turn allows one request, and passes to the next
-//! waiting shard when that request has ended.
+//! A shard is *active* if the budget has recently limited its requests. The active shards get equal
+//! shares. On a slow link, a share could be smaller than one request. The shards then take turns: a
+//! turn allows one request, and passes to the next waiting shard when that request has ended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,21 +11,24 @@ use super::sample::TransferReport;
 use super::{SMALLEST_REQUEST, requests_within};
 use crate::time::Millis;
 
+/// What the controller knows about one shard's use of the path.
 #[derive(Clone, Copy, Debug, Default)]
 struct ShardDemand {
-    /// When the budget last limited the shard, while it counts as active.
+    /// When the budget last limited a request of the shard. It is `None` if the shard is not
+    /// active.
     limited_at: Option<Millis>,
     reported_at: Millis,
     in_flight: u64,
-    /// The number of the latest turn that the shard was given, and of the latest that has ended.
+    /// The number of the latest turn that the shard was given.
     turn: u32,
+    /// The number of the latest turn that has ended. The shard holds a turn while the two differ.
     ended_turn: u32,
 }
 
 /// One shard's part of a budget.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ShardShare {
-    /// The budget is divided into this many parts.
+    /// The budget is divided into this many equal parts, of which the shard gets one.
     pub parts: usize,
     /// See [`super::Grant::turn`].
     pub turn: Option<u32>,
@@ -52,7 +55,8 @@ impl ShardShares {
         self.shards.iter().filter(|shard| shard.limited_at.is_some())
     }
 
-    /// A shard that is not active gets a small part to begin with, or must ask for a turn.
+    /// Returns the share of `shard`. An inactive shard gets the share that it would have if all
+    /// shards were active. If that is too small for one request, it must ask for a turn.
     pub fn share(&self, budget: u64, shard: u16) -> ShardShare {
         let demand = self.shards[usize::from(shard)];
         let parts = match demand.limited_at {
@@ -63,19 +67,22 @@ impl ShardShares {
         ShardShare { parts: parts.min(most), turn: (parts > most).then_some(demand.turn) }
     }
 
-    /// How many shards have reported lately, and so share the connections.
+    /// The number of shards that have recently reported bytes in flight. The connections to the
+    /// cluster are divided among them.
     pub fn busy_shards(&self) -> usize {
         self.shards.iter().filter(|shard| shard.in_flight > 0).count()
     }
 
-    /// The bytes that all shards have in flight.
+    /// Estimates the bytes that all shards together have in flight. While the shards take turns,
+    /// only some of them have a request at any moment, so the sum of their reports is scaled down.
     pub fn in_flight(&self, budget: u64) -> f64 {
         let sum: u64 = self.shards.iter().map(|shard| shard.in_flight).sum();
         let count = self.active().count().max(1);
         sum as f64 * count.min(most_parts(budget)) as f64 / count as f64
     }
 
-    /// Returns whether the shard has become active, which changes the parts.
+    /// Records a shard's report. Returns whether the shard has just become active, which changes
+    /// the shares of all shards.
     pub fn handle_report(&mut self, now: Millis, shard: u16, report: &TransferReport) -> bool {
         let demand = &mut self.shards[usize::from(shard)];
         demand.in_flight = report.in_flight;
@@ -90,8 +97,8 @@ impl ShardShares {
             && demand.limited_at.replace(now).is_none()
     }
 
-    /// A shard that neither waits nor was limited for this long is no longer active. Returns
-    /// whether there was one.
+    /// Marks a shard as inactive if it neither holds nor awaits a turn, and the budget has not
+    /// limited it for `patience`. Returns whether any shard has become inactive.
     pub fn forget_silent_shards(&mut self, now: Millis, patience: Duration) -> bool {
         let active = self.active().count();
         for (number, shard) in (0..).zip(&mut self.shards) {
@@ -105,7 +112,8 @@ impl ShardShares {
         self.active().count() < active
     }
 
-    /// Gives the free turns to the shards that have waited longest. Returns whether there were any.
+    /// Gives the free turns to the shards that have waited longest. Returns whether any shard has
+    /// received a turn.
     pub fn give_turns(&mut self, budget: u64) -> bool {
         let most = most_parts(budget);
         if self.active().count() <= most {
@@ -123,6 +131,8 @@ impl ShardShares {
     }
 }
 
+/// The largest number of shares into which `budget` can be divided, so that each still allows a
+/// request of the smallest size.
 fn most_parts(budget: u64) -> usize {
     usize::try_from(requests_within(budget, SMALLEST_REQUEST)).unwrap_or(usize::MAX)
 }

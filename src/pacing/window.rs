@@ -1,8 +1,9 @@
-//! Keeps the requests of one shard on one path within the shard's [`Grant`], and times them.
+//! Keeps the requests of one shard on one path within the shard's [`Grant`], and measures them for
+//! the controller.
 //!
-//! A feed first calls [`InFlightWindow::admit`], then sizes its request by
+//! A feed first calls [`InFlightWindow::admit`], then limits the size of its request to
 //! [`InFlightWindow::allowance`], and then calls [`InFlightWindow::begin`]. A feed that is not
-//! admitted waits in a queue, and gets its turn through [`InFlightWindow::poll_turn`].
+//! admitted waits in a queue until [`InFlightWindow::poll_turn`] returns it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,11 +13,12 @@ use super::{Grant, SMALLEST_REQUEST, TcpRoundTrip, requests_within};
 use crate::batch::FeedId;
 use crate::time::{Millis, Now};
 
-/// The time between two reports while the budget limits no request.
+/// The minimum time between two reports while the budget limits no request.
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// A request from this size on is taken to copy a backlog.
+/// A request of at least this size is a *bulk* request, which is assumed to be copying a backlog.
 const BULK_BYTES: u64 = SMALLEST_REQUEST / 2;
-/// The feeds of this many such requests count as competing for the grant.
+/// The feeds that made the latest this many bulk requests count as competing for the grant, even if
+/// they have no request in flight at the moment.
 const RECENT_REQUESTS: usize = 12;
 
 /// A poll or a send that counts towards the budget.
@@ -25,7 +27,7 @@ pub(crate) struct PacedTransfer {
     pub feed: FeedId,
     /// The bytes of the send, or the expected bytes of the poll's reply.
     pub bytes: u64,
-    /// The [`InFlightWindow::allowance`] by which the request was sized.
+    /// The result of [`InFlightWindow::allowance`] that the feed used as the request's size limit.
     pub allowance: u64,
 }
 
@@ -34,55 +36,62 @@ struct RequestInFlight {
     bytes: u64,
     began_at: Now,
     round: u32,
-    /// The bytes in flight when it began, its own included.
+    /// The shard's bytes in flight when this request began, including the request's own.
     in_flight: u64,
     delay: Option<Duration>,
     kernel_round_trip: Option<Duration>,
+    /// Whether the request had to wait, or was large enough that its allowance probably limited it.
     is_limited: bool,
 }
 
+/// Admits the requests of one shard on one path, and queues the feeds for which there is no room.
 #[derive(Debug)]
 pub(crate) struct InFlightWindow {
     grant: Grant,
-    /// By a number that rises with each request, so the first is the oldest.
+    /// The requests in flight, keyed by a number that rises with each, so the first is the oldest.
     requests: BTreeMap<u64, RequestInFlight>,
     in_flight: u64,
     /// How many of the requests have at least [`BULK_BYTES`].
     bulk_requests: usize,
-    /// The feeds of the latest such requests, and how many of them differ.
+    /// The feeds that made the latest bulk requests, with one entry for each request.
     recent_feeds: VecDeque<FeedId>,
+    /// The number of different feeds in `recent_feeds`.
     distinct_feeds: usize,
     queue: FeedQueue,
     /// The feed that has been taken from the queue, until it begins a request.
     turn_of: Option<FeedId>,
-    /// What the previous request left of its allowance, because it ended with a whole batch. The
-    /// next one may use it, so that the mean size equals the allowance.
+    /// The bytes of its allowance that the previous request left unused, because requests consist
+    /// of whole batches. The next request may use them, so that the mean size equals the allowance.
     remainder: u64,
     /// No request begins before this time. See [`Grant::spread`].
     next_begin_at: Option<Millis>,
-    /// The latest [`Grant::turn`] that was used or declined, and the latest reported as over.
+    /// The number of the latest [`Grant::turn`] that the shard has used or declined.
     used_turn: u32,
+    /// The number of the latest turn that the shard has reported as finished.
     ended_turn: u32,
-    /// The controller knows that the shard waits for a turn.
+    /// Whether the controller has already been told that the shard waits for a turn.
     has_asked_for_turn: bool,
-    /// Of the requests that began in the current round.
+    /// The measurements, not yet reported, of the requests that began in the current round.
     sample: TransferSample,
-    /// Of all requests since the latest report, and the sum of their bytes times those in flight.
+    /// The measurements of all requests that have ended since the latest report.
     finished: TransferSample,
+    /// For the requests in `finished`, the sum of each one's size multiplied by the bytes in flight
+    /// when it began. `mean_in_flight` is computed from it.
     weighted_in_flight: f64,
-    /// See [`TransferReport`].
+    /// The latest value for the field `in_flight` of a [`TransferReport`].
     mean_in_flight: u64,
     reported_at: Millis,
 }
 
-/// The feeds that wait for room. Those with a small request and those with a backlog alternate, so
-/// a new message does not wait for every backlog, and neither kind can starve the other.
+/// The feeds that wait for room in the window. Feeds with a small request alternate with feeds that
+/// copy a backlog, so a new message does not wait for every backlog, and neither kind can starve
+/// the other.
 #[derive(Debug, Default)]
 struct FeedQueue {
     small: VecDeque<FeedId>,
     bulk: VecDeque<FeedId>,
     members: BTreeSet<FeedId>,
-    /// The latest turn went to a small request.
+    /// Whether the feed that was served last had a small request.
     served_small: bool,
 }
 
@@ -145,7 +154,9 @@ impl InFlightWindow {
         self.grant = grant;
     }
 
-    /// Whether the feed may begin a request now. If not, it joins the queue.
+    /// Returns whether the feed may begin a request now. If it may not, it joins the queue. A
+    /// request is always admitted if the bytes in flight, including its own, stay below
+    /// `BULK_BYTES`.
     pub fn admit(&mut self, feed: FeedId, wanted_bytes: u64) -> bool {
         let is_next = self.queue.is_empty() || self.turn_of == Some(feed);
         if (is_next && self.has_room()) || self.in_flight.saturating_add(wanted_bytes) < BULK_BYTES
@@ -160,7 +171,9 @@ impl InFlightWindow {
         self.queue.members.contains(&feed)
     }
 
-    /// The most bytes for the next request. The feed could make `side_by_side` requests at once.
+    /// Returns the size limit in bytes for the next request, which is an equal part of the grant
+    /// for each competing request. `side_by_side` is the number of requests that the calling feed
+    /// could make concurrently.
     pub fn allowance(&self, side_by_side: usize) -> u64 {
         let competitors = (self.bulk_requests + self.queue.len() + 1).max(self.distinct_feeds);
         let competitors = competitors.max(side_by_side) as u64;
@@ -170,7 +183,8 @@ impl InFlightWindow {
         even_part + self.remainder.min(even_part / 2)
     }
 
-    /// The grant may be exceeded by up to one request, so a message of any size can pass.
+    /// Whether another request may begin. The size of that request is not considered, so that a
+    /// message of any size can pass. The grant may therefore be exceeded by up to one request.
     fn has_room(&self) -> bool {
         if let Some(turn) = self.grant.turn {
             return turn != self.used_turn;
@@ -180,7 +194,8 @@ impl InFlightWindow {
             && self.in_flight + mean_size.min(self.grant.bytes) / 4 < self.grant.bytes
     }
 
-    /// A request goes out. `number` must exceed that of every earlier one.
+    /// Records that a request is being sent. `number` identifies it in later calls, and must be
+    /// greater than the number of every earlier request.
     pub fn begin(&mut self, now: Now, number: u64, transfer: PacedTransfer) {
         let PacedTransfer { feed, bytes, allowance } = transfer;
         let fills_allowance = bytes >= allowance / 3;
@@ -195,6 +210,7 @@ impl InFlightWindow {
         if bytes >= BULK_BYTES {
             self.bulk_requests += 1;
             self.note_competitor(feed);
+            // Delay the next request in proportion to this one's share of the grant.
             let part = (bytes as f64 / self.grant.bytes.max(1) as f64).min(0.5);
             let at = now.mono + self.grant.spread.mul_f64(part);
             self.next_begin_at = Some(at).filter(|at| *at > now.mono);
@@ -221,14 +237,16 @@ impl InFlightWindow {
         }
     }
 
-    /// The first byte of the reply to a poll has arrived. Its delay is one round trip.
+    /// Records that the first byte of a poll's reply has arrived. The time until then is the poll's
+    /// delay: one round trip, without the time to transfer the reply.
     pub fn handle_first_byte(&mut self, now: Now, number: u64) {
         if let Some(request) = self.requests.get_mut(&number) {
             request.delay.get_or_insert(now.since(request.began_at));
         }
     }
 
-    /// The reply to a poll is complete. If it was short, it has arrived in one piece.
+    /// Records that a poll's reply is complete. A short reply arrives in one piece, so the time of
+    /// its last byte also serves as the poll's delay.
     pub fn handle_last_byte(&mut self, now: Now, number: u64) {
         if self.requests.get(&number).is_some_and(|request| request.bytes < BULK_BYTES) {
             self.handle_first_byte(now, number);
@@ -240,7 +258,8 @@ impl InFlightWindow {
         self.requests.entry(number).and_modify(|request| request.delay = Some(delay));
     }
 
-    /// TCP has measured this round trip while it carried a send.
+    /// Records the round-trip time that TCP measured during a send, which serves as the send's
+    /// delay.
     pub fn handle_round_trip(&mut self, number: u64, round_trip: TcpRoundTrip) {
         if let Some(request) = self.requests.get_mut(&number) {
             request.delay = Some(round_trip.smoothed);
@@ -248,7 +267,8 @@ impl InFlightWindow {
         }
     }
 
-    /// A request has ended. One that has failed says nothing about the path.
+    /// Removes a finished request from the window. A failed request is not measured, because its
+    /// timing says nothing about the path.
     pub fn end(&mut self, now: Now, number: u64, has_succeeded: bool) {
         if let Some(request) = self.remove(number).filter(|_| has_succeeded) {
             self.record(now, request);
@@ -276,7 +296,9 @@ impl InFlightWindow {
         }
     }
 
-    /// The next waiting feed, if there is room for it. It must take its turn before the next call.
+    /// Returns the next waiting feed, if there is room for it. The feed must begin its request
+    /// before the next call, or it loses its turn. Overdue requests are removed from the window
+    /// first.
     pub fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
         self.turn_of = None;
         self.next_begin_at.take_if(|at| *at <= now.mono);
@@ -292,30 +314,35 @@ impl InFlightWindow {
         self.turn_of
     }
 
-    /// When [`InFlightWindow::poll_turn`] may find room although no request has ended.
+    /// The time at which [`InFlightWindow::poll_turn`] should be called again, because it may find
+    /// room then even if no request has ended.
     pub fn poll_timeout(&self) -> Option<Millis> {
         let next_begin_at = self.next_begin_at.filter(|_| !self.queue.is_empty());
         [next_begin_at, self.overdue_at()].into_iter().flatten().min()
     }
 
-    /// When the oldest request is overdue, if a feed or another shard may be waiting for it.
+    /// The time at which the oldest request becomes overdue. Returns `None` unless a feed or
+    /// another shard may be waiting for that request to end.
     fn overdue_at(&self) -> Option<Millis> {
         let is_awaited = !self.queue.is_empty() || self.used_turn != self.ended_turn;
         let oldest = self.requests.values().next().filter(|_| is_awaited)?;
-        // On a full path, a message of many times the grant takes that many times as long.
+        // On a saturated path, a request that is many times larger than the grant takes that many
+        // times longer, so its deadline is extended accordingly.
         let grants = if self.grant.is_full { oldest.bytes / self.grant.bytes } else { 1 };
         Some(oldest.began_at.mono + self.grant.overdue_after * grants.clamp(1, 64) as u32)
     }
 
-    /// The report for the controller, if one is due. Call it after [`InFlightWindow::poll_turn`]
-    /// has returned `None`. A trickle of messages is not worth a report.
+    /// Returns the report for the controller, if one is due. Call it after
+    /// [`InFlightWindow::poll_turn`] has returned `None`. While the budget limits nothing, no
+    /// report is sent until `SMALLEST_REQUEST` bytes have been transferred.
     pub fn poll_report(&mut self, now: Millis) -> Option<TransferReport> {
-        // The controller has no cause to send a new grant after a backlog has ended.
+        // The controller sends grants only in response to reports, and those stop when a backlog
+        // has been copied. The window must therefore clear the outdated saturation flags itself.
         if now.since(self.reported_at) > 2 * self.grant.overdue_after {
             self.grant.is_link_full = false;
             self.grant.is_full &= self.bulk_requests > 0 || !self.queue.is_empty();
         }
-        // A turn that no feed has taken is passed on.
+        // A turn that no feed has taken counts as used, so that it passes to the next shard.
         self.used_turn = self.grant.turn.unwrap_or(self.used_turn);
         let is_between_turns = self.in_flight < BULK_BYTES || self.used_turn == self.ended_turn;
         let ends_turn = is_between_turns && self.used_turn != self.ended_turn;
@@ -337,7 +364,7 @@ impl InFlightWindow {
         if ends_turn {
             self.ended_turn = self.used_turn;
         }
-        // The controller already has a request that was reported before.
+        // Ask for a turn only once, because the controller remembers which shards are waiting.
         let is_new_wish = wants_turn && !std::mem::replace(&mut self.has_asked_for_turn, true);
         self.reported_at = now;
         Some(TransferReport {
