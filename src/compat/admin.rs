@@ -1,5 +1,5 @@
-//! The released views of the admin interface, which know only mirrors and Postgres captures, and
-//! their conversions to and from an [`Overview`].
+//! Keeps the admin interface's types from earlier releases, which describe only mirrors and
+//! Postgres captures, and converts them to and from an [`Overview`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The released entry points of the command line that take a [`Plan`] or a [`ShardSnapshot`].
+//! Keeps the command-line functions from earlier releases that take a [`Plan`] or a
+//! [`ShardSnapshot`], so that programs which call them still compile.
 
 use super::commands::RunArgs;
 use super::config::Plan;

@@ -1,4 +1,5 @@
-//! The released types of the command line. The program itself parses `cli::command`.
+//! Keeps the command-line argument types from earlier releases, for the programs that use them.
+//! Tidegate itself parses its arguments with `cli::command`.
 
 use std::path::PathBuf;
 

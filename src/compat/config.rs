@@ -1,5 +1,6 @@
-//! The released [`Plan`], which holds mirrors and Postgres captures only, and the functions that
-//! read it. They run the daemon's reader, and `limits` refuses what a [`Plan`] cannot hold.
+//! Keeps [`Plan`], the configuration type from earlier releases, and the functions that load it. A
+//! `Plan` can hold only mirrors and Postgres captures. The functions use the daemon's own
+//! configuration reader, and `limits` rejects any setting that a [`Plan`] cannot hold.
 
 mod limits;
 

@@ -1,4 +1,5 @@
-//! The released entry points of the control thread, which take a [`Plan`].
+//! Keeps the control thread's entry points from earlier releases, which take a [`Plan`], so that
+//! programs which call them still work.
 
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,5 @@
-//! The released `Source` trait, which only describes the mirror's reader.
+//! Keeps the `Source` trait from earlier releases, which only describes the mirror's reader. Routed
+//! sources implement the trait in `ingest::source` instead.
 
 pub use crate::config::SourceMode as Mode;
 use crate::ingest::iggy::Reader;

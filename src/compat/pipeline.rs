@@ -1,4 +1,5 @@
-//! The released methods of the pipeline, which know only [`Event`] and [`Command`].
+//! Keeps the pipeline's methods from earlier releases, which use only [`Event`] and [`Command`].
+//! The daemon itself uses `Input` and `Output`.
 
 use crate::batch::FeedId;
 use crate::iggy_wire::Request;

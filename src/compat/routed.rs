@@ -1,4 +1,5 @@
-//! The released interface of the Postgres capture, on top of the routed feed.
+//! Keeps the Postgres capture's interface from earlier releases, and implements it on top of the
+//! routed feed that runs every kind of source.
 
 use std::sync::Arc;
 

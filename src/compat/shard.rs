@@ -1,4 +1,5 @@
-//! The released interface of a shard's thread, which knows only mirrors and Postgres captures.
+//! Keeps the interface of a shard's thread from earlier releases, which supports only mirrors and
+//! Postgres captures.
 
 use std::io;
 use std::thread::JoinHandle;

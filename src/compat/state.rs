@@ -1,5 +1,6 @@
-//! The released readers of state files. [`SourceState`] has no place for an opaque checkpoint, so
-//! they refuse a file of format 6 as written by a newer version.
+//! Keeps the functions from earlier releases that read state files. They return a [`SourceState`],
+//! which cannot hold the opaque checkpoint that format 6 adds. They therefore reject such a file as
+//! having been written by a newer version.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The markers and the status of a source that `tidegate cutover` has stopped for good.
+//! Adjusts the status of a source that `tidegate cutover` has stopped permanently, so that it shows
+//! `cut_over` as its only condition.
 
 pub(crate) use super::pauses::Pauses;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};

@@ -1,4 +1,6 @@
-//! The controllers that pace the paths to the clusters, one for each cluster and direction.
+//! Holds the pacing controllers, one for each cluster and direction. They run on the control thread
+//! because all shards share the network path to a cluster. Each report from a shard goes to its
+//! path's controller, which may answer with new grants for all shards.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,14 @@
-//! The lock by which a command edits the state of one source while the daemon runs the others.
+//! Implements the lock that lets a command edit the state of one source while the daemon keeps
+//! running the others.
 //!
 //! ```text
 //! command:  lock <source>.lock ─▶ POST lock ──────────▶ edit ─▶ unlock ─▶ POST unlock
 //! daemon:                         stop the source       wait              read its state, start it
 //! ```
-//! The daemon looks at the lock before it reads the state of a source, and does not start a locked
-//! one. The kernel ends the lock of a command that is killed, and the daemon's retry starts the
-//! source then. A group has the same lock in etcd.
+//!
+//! The daemon checks the lock before it reads the state of a source, and does not start a locked
+//! source. If the command is killed, the kernel releases its lock, and the daemon starts the source
+//! at its next retry. A group of daemons keeps the equivalent lock in etcd.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;

@@ -1,5 +1,7 @@
-//! Admits or refuses destinations, and decides what happens to the messages of a refused one.
-//! A name is never taken for a numeric id: `7` is the topic called 7.
+//! Decides whether a source may write to the destination that routing has chosen, and what happens
+//! to the messages of a destination that is refused.
+//!
+//! A name is never interpreted as a numeric id: `7` means the topic whose name is "7".
 
 use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure};
 use crate::iggy_wire::build::encode_header;

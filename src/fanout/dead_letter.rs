@@ -1,9 +1,10 @@
-//! The headers by which a dead letter can be routed again, and that routing.
+//! Writes the headers that allow a dead letter to be routed again, and routes it during a replay.
 //!
-//! A letter holds its payload after the transforms, which may have removed the values that routed
-//! it. So its headers keep those values, and say which settings read them. A replay uses them while
-//! the settings are the same, and otherwise reads the payload. It applies no field transform, and
-//! encodes only a payload that `encode` has refused.
+//! A dead letter holds its payload as it was after the transforms, which may have removed the
+//! values that routed it. Its headers therefore keep those values, and name the settings that read
+//! them. A replay uses the saved values if those settings are unchanged, and otherwise reads the
+//! payload. It does not apply the field transforms again, and it encodes a payload only if `encode`
+//! refused it the first time.
 
 #[cfg(test)]
 mod tests;

@@ -1,10 +1,11 @@
-//! The writer of one destination partition: a queue of records, with at most one batch in flight
-//! (I2). Records that wait when an ack arrives are merged into one batch. `super::send_size` says
-//! up to which size.
+//! Sends a mirror's records to one destination partition, with at most one batch in flight (I2).
+//! Records that are waiting when an ack arrives are merged into the next batch, up to the size that
+//! `super::send_size` allows.
 //!
 //! The writer knows the offset that the destination must assign next. An ack with another offset
-//! means a foreign writer or a hole, which the feed tells apart. After a lost reply or an
-//! empty confirmation the outcome is *unknown*: the writer drops its queue and the feed reads the
+//! means that another producer has written to the partition, or that the server has skipped offsets
+//! after a crash (a hole). The feed finds out which. After a lost reply or an empty confirmation,
+//! the outcome of the send is *unknown*. The writer then drops its queue, and the feed reads the
 //! destination before it sends again.
 
 use std::ops::Range;

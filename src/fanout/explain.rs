@@ -1,5 +1,5 @@
-//! What would become of a message: the same transforms and router, asked once, with every step in
-//! words.
+//! Shows how a sample message would be transformed and routed, for `tidegate route explain`. It
+//! runs the same transforms and router as the daemon, and describes every step in words.
 
 mod payload;
 

@@ -1,10 +1,11 @@
-//! The batch under construction: rows are written straight into the records that will be sent,
-//! one per destination and partition. Pure; one instance per feed.
+//! Builds the open batch of a routed feed. Rows are written directly into the records that will be
+//! sent, one record (a *group*) for each destination and partition. This module does no I/O.
 //!
-//! A record is closed early, and a new one started, if it would exceed a frame or span more than 71
-//! minutes of origin time. The order within a destination partition remains that of the rows. If a
-//! topic's partitions become known or unknown while a batch is open, its open records are closed
-//! first ([`Groups::split`]), which also keeps the order.
+//! A record is closed early, and a new one is started, if it would exceed the size of a frame, or
+//! if its origin timestamps would span more than 71 minutes, the range of a 32-bit delta in
+//! microseconds. Rows keep their order within each destination partition. To preserve that order, a
+//! topic's open records are also closed when its partition count becomes known or unknown
+//! ([`Groups::split`]).
 
 use hashbrown::HashMap;
 

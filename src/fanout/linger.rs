@@ -1,8 +1,9 @@
-//! When to close the batch under construction (I2).
+//! Decides when to close the open batch and send it, much like `linger.ms` in a Kafka producer.
 //!
-//! A row is sent at once if everything before it is acked. While sends are outstanding, or while
-//! the row rate is high, rows linger for a few milliseconds. They would wait in a queue anyway, and
-//! one request then carries hundreds of rows instead of a dozen.
+//! A row is sent at once if everything before it is acknowledged. While sends are outstanding, or
+//! while the row rate is high, rows wait for a few milliseconds. They would have to wait anyway,
+//! because a partition has only one send in flight (I2), and one request then carries hundreds of
+//! rows instead of a dozen.
 
 use std::time::Duration;
 

@@ -7,7 +7,9 @@
 //! key_u32       4 bytes, little-endian
 //! identity      one column: its text; several: each as length:4 text, NULL as ff ff ff ff
 //! ```
-//! A row without a key (NULL, missing, no column) is balanced, which is no error.
+//!
+//! A row may have no key, because the value is NULL or missing or no key column is configured. That
+//! is not an error: such rows are balanced over the partitions.
 
 use std::hash::Hasher;
 

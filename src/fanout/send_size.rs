@@ -1,14 +1,15 @@
-//! Sizes the next send from the measured ack times. A mirror sizes its polls by the same rule.
+//! Chooses the size of the next send from the measured ack times. A mirror sizes its polls by the
+//! same rule.
 //!
 //! A partition has one request outstanding, whose reply takes `delay + bytes / bandwidth`. The
-//! delay is what even a small request waits for: the distance, the destination's disk, its
-//! replicas. The size is [`GAIN`] times the delay times the measured rate: a multiple of the
-//! bandwidth-delay product. Larger requests would gain little rate, and cost CPU time, because
-//! their bytes leave the caches before they are sent. Below [`CORE_RATE`] that time is free, so a
-//! lower rate does not reduce the size.
+//! delay is the time that even a small request needs, for the network round trip and the
+//! destination's disk and replicas. The size is [`GAIN`] times the bandwidth-delay product at the
+//! measured rate. Larger requests would add little throughput and cost CPU time, because their
+//! bytes leave the CPU caches before they are sent. Below [`CORE_RATE`] the core has time to spare,
+//! so a lower rate does not reduce the size any further.
 //!
-//! The size is a limit. A request carries the backlog up to it, and never waits for more. On a
-//! limited link, the budget of [`crate::pacing`] sets a lower limit.
+//! The size is only an upper limit: a request carries what is waiting, and never waits for more. On
+//! a slow link, the budget of [`crate::pacing`] imposes a smaller limit.
 
 use std::time::Duration;
 

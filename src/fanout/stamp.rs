@@ -1,10 +1,12 @@
-//! The header by which a source with `exactly_once` recognises its messages at the destination.
+//! Defines the *stamp*, a user header by which a source with `exactly_once` recognizes its own
+//! messages when it reads the destination back.
 //!
 //! ```text
 //! tidegate_once, raw bytes: | writer tag: 8 | position: 16 |
 //! ```
 //!
-//! Message ids cannot serve: two sources may use the same ones, and `id_column` names a row.
+//! Message ids cannot serve this purpose. Two sources may use the same ids, and with `id_column` an
+//! id identifies a row, so all changes of that row share it.
 
 /// The kind, length and text of the key, then the kind and length of the value.
 const PREFIX: &[u8; 23] = b"\x02\x0d\0\0\0tidegate_once\x01\x18\0\0\0";

@@ -1,5 +1,5 @@
-//! Requests and replies as values. Streams and topics go by name on every request: the
-//! server reuses numeric ids at once after a delete.
+//! Defines Iggy's requests and replies as Rust values. Every request identifies streams and topics
+//! by name, because the server reuses a numeric id immediately after a delete.
 
 use std::sync::Arc;
 use std::time::Duration;

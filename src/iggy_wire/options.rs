@@ -1,4 +1,5 @@
-//! The values of stream and topic options, which are typed on the wire and text here.
+//! Converts the values of stream and topic options between their typed wire format and the text
+//! that the rest of the program uses.
 
 /// A typed option value in the text form that creating a topic takes; bytes of a kind or length
 /// this program does not know are shown as hex.

@@ -1,14 +1,16 @@
-//! One connection's protocol state: login, request numbers, matching of replies. Sans-IO: the
-//! driver writes what [`Session::request`] returns, reads 256 bytes, asks
-//! [`Session::on_header`] how many more follow, and hands them to [`Session::on_reply`].
+//! Holds the protocol state of one connection: the login, the request numbers and the matching of
+//! replies. It does no I/O. The driver writes what [`Session::request`] returns, reads a 256-byte
+//! header, asks [`Session::on_header`] how many bytes follow, and passes them to
+//! [`Session::on_reply`].
 //!
-//! Numbers: reads have the top bit set, replicated operations do not; both count up by one from a
-//! random start, so that a reply meant for another connection is recognised as unknown. All sends
-//! of a connection share one counter, so a server that remembers the last 128 ids of a client and
-//! partition never sees them out of order.
+//! The request numbers of reads have the top bit set, and those of replicated operations do not.
+//! Both count up by one from a random start, so that a reply meant for another connection is not
+//! mistaken for ours. All sends of a connection share one counter, so a server that remembers the
+//! last 128 ids of a client and partition never sees them out of order.
 //!
-//! A reply belongs to a request when its number *and* its kind of operation fit; anything else
-//! is [`Delivery::Stray`] and answers nothing. An eviction ends the session.
+//! A reply belongs to a request only if both its number and its kind of operation match. Any other
+//! reply is [`Delivery::Stray`] and completes no request. An eviction by the server ends the
+//! session.
 
 use bytes::Bytes;
 

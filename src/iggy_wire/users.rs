@@ -1,11 +1,13 @@
-//! The replies about users, and the lists that give the ids in their grants a name.
+//! Decodes the replies that list users, streams and topics. A user's permissions refer to streams
+//! and topics by numeric id, so those lists are needed to find their names.
 //!
 //! ```text
 //! users     { id:4 created_at:8 status:1 name:1+n options } to the end
 //! streams   { id:4 … name:1+n options } to the end
 //! topics    count:4 | { id:4 … name:1+n options }
 //! ```
-//! A row has one block of options on 0.9, and two on 0.10.
+//!
+//! Each row has one block of options on server 0.9, and two on server 0.10.
 
 use iggy_binary_protocol::WireDecode;
 use iggy_binary_protocol::responses::streams::GetStreamsResponse;

@@ -1,4 +1,4 @@
-//! Where messages come from. Every source is a pure state machine.
+//! Contains the sources, which produce the messages. Every source is a state machine without I/O.
 //!
 //! A routed source implements the contract in [`source`] and requests I/O through [`io`]. The
 //! mirror reads with [`iggy`] instead, and detects a replaced log with [`history`].

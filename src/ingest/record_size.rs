@@ -1,7 +1,9 @@
-//! Predicts where upstream's records end, so that polls end there too.
+//! Predicts where the upstream server's batch records end, so that a mirror's polls can end at the
+//! same boundaries.
 //!
 //! A poll that ends inside a record makes the server read that record twice, and makes the mirror
-//! renumber its rest. Producers mostly repeat their batch size. A wrong guess costs only that work.
+//! renumber the remaining messages. The prediction relies on producers mostly repeating their batch
+//! size. A wrong prediction costs only that extra work.
 
 use crate::iggy_wire::Run;
 

@@ -1,4 +1,4 @@
-//! Rows of a query result, read in place.
+//! Parses the RowDescription and DataRow messages of a query result, without copying their values.
 //!
 //! ```text
 //! 'T' count:2 ( name\0 table:4 column:2 type:4 length:2 modifier:4 format:2 ) ...

@@ -1,5 +1,6 @@
-//! The channel binding `tls-server-end-point` (RFC 5929): a hash of the server's certificate,
-//! by the hash function the certificate is signed with, MD5 and SHA-1 replaced by SHA-256.
+//! Computes the SCRAM channel binding `tls-server-end-point` (RFC 5929), which ties a login to its
+//! TLS connection. The value is a hash of the server's certificate. It uses the hash function of
+//! the certificate's signature, except that SHA-256 replaces MD5 and SHA-1.
 
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use x509_cert::der::oid::db::rfc5912 as oid;

@@ -1,4 +1,4 @@
-//! Message framing.
+//! Splits the bytes of a Postgres connection into protocol messages.
 //!
 //! ```text
 //! both ways    tag:1 | length:4 (of itself and the body) | body

@@ -1,4 +1,4 @@
-//! Positions in the write-ahead log.
+//! Defines the log sequence number (LSN), which is a byte position in Postgres's write-ahead log.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,8 +1,9 @@
-//! Chooses a session's `lc_monetary`.
+//! Chooses the `lc_monetary` setting of a session, so that `money` values keep their amounts.
 //!
-//! A `money` value is an integer count of the currency's smallest unit, and `lc_monetary` places
-//! the decimal point. The locale `C` gives the same text on every server, but always has two
-//! decimals. A session therefore keeps the database's locale if its currency has another number.
+//! Postgres stores a `money` value as an integer count of the currency's smallest unit, and
+//! `lc_monetary` places the decimal point. The locale `C` gives the same text on every server, but
+//! always has two decimals. A session therefore keeps the database's own locale if its currency has
+//! a different number of decimals.
 
 use super::ServerError;
 

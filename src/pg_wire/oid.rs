@@ -1,5 +1,5 @@
-//! The builtin types, whose OIDs are the same in Postgres 14 to 18. The protocol does not send
-//! their names, and a table is cheaper than a catalog query.
+//! Lists the built-in Postgres types, whose OIDs are the same in Postgres 14 to 18. The protocol
+//! does not send their names, and a fixed table is cheaper than a catalog query.
 //!
 //! A lookup of any other type (enum, domain, composite, extension) gives `None`, and its values
 //! pass through as the server's text.

@@ -1,7 +1,9 @@
-//! Refuses the keys and values that the released `Plan` cannot hold.
+//! Rejects the configuration keys and values that `Plan`, the type from earlier releases, cannot
+//! hold.
 //!
-//! The lists name the accepted keys and never grow, so a key that the reader learns is refused
-//! here, and not lost. Above all, a `Plan` has no TLS settings, and would connect in plain text.
+//! The lists here name the accepted keys and never grow. A key that is added to the configuration
+//! later is therefore rejected instead of being silently ignored. This matters most for TLS: a
+//! `Plan` has no TLS settings, so it would connect in plain text.
 
 use crate::config::describe::keys;
 use crate::config::reader::{Section, list, short, words};

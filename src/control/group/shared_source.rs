@@ -1,4 +1,5 @@
-//! A shared source on this member: how it is offered, started and stopped.
+//! Holds this daemon's state for one source that a group of daemons shares. It decides whether this
+//! member offers to run the source, and handles its starts and stops here.
 
 use std::path::Path;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! The requests of a provisioner that have no answer yet, at most one for each topic.
+//! Tracks the requests of a provisioner that have not been answered yet. Each topic has at most
+//! one.
 
 use std::collections::BTreeMap;
 

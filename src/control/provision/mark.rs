@@ -1,11 +1,14 @@
-//! The mark on a copy. Iggy topics have no free metadata, so a mark is a consumer group without
-//! members or offsets, whose name identifies a topic that the messages came from.
+//! Defines the *mark*, which records on a destination topic which topic it is a copy of. Marks let
+//! a mirror avoid copying messages back to their origin. Iggy topics have no field for custom
+//! metadata, so a mark is a consumer group without members or offsets, whose name identifies the
+//! origin:
 //!
 //! ```text
 //! tidegate.copy-of.<creation time>.<length of the stream's name>.<stream>/<topic>
 //! tidegate.copy-of.<creation time>.<hash of the names>          if that exceeds 255 bytes
 //! ```
-//! Marks outlive releases on users' servers, so these forms never change.
+//!
+//! These formats must never change, because marks stay on users' servers across our releases.
 
 use std::collections::BTreeSet;
 use std::fmt;

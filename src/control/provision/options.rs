@@ -1,5 +1,6 @@
-//! The options of a destination topic. A new one gets those of the upstream topic that the
-//! destination supports, and an existing one is compared with upstream.
+//! Chooses the options of a destination topic. A new topic gets those options of the upstream topic
+//! that the destination cluster supports. The options of an existing topic are compared with
+//! upstream's.
 
 use std::collections::BTreeSet;
 use std::fmt;

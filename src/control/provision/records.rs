@@ -1,5 +1,6 @@
-//! Decides what a mirror's control file holds: the starts of its partitions, fixed when upstream is
-//! first seen, and the stops that need an operator.
+//! Decides what a mirror saves in its control file. The file holds the offset at which each
+//! partition's copy starts, which is fixed when upstream is first seen. It also holds the errors
+//! that have stopped a partition until an operator acts, so that a restart does not clear them.
 
 use std::collections::BTreeSet;
 

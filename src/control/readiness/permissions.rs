@@ -1,4 +1,5 @@
-//! Compares what one user may do in both clusters, and translates its upstream grants.
+//! Compares one user's permissions in the upstream and destination clusters, and translates the
+//! upstream permissions into their equivalents for the destination.
 
 use iggy_binary_protocol::WireStreamPermissions;
 

@@ -1,4 +1,5 @@
-//! The payload of a sample, and in words what the transforms do with it.
+//! Builds the payload of a sample message for `tidegate route explain`, and describes in words what
+//! the transforms do to it.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,5 @@
-//! Names refused rows for the operator: in the log, in status, and in their dead letters.
+//! Describes the rows that could not be routed or delivered, so that an operator can identify them
+//! in the log, in the status and in their dead letters.
 
 use std::hash::BuildHasher;
 

@@ -1,4 +1,5 @@
-//! Counts the groups that each batch still has to deliver, and the memory that they hold.
+//! Counts the groups that each batch still has to deliver, and the memory that they hold. A group
+//! is the part of a batch that goes to one destination partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,7 @@
-//! Assigns groups to partition queues. A group waits here until its topic's partition count is
-//! known. After the count changes, it also waits for the groups that were placed by the old count.
+//! Assigns each group of messages to the queue of its partition. A group waits here until its
+//! topic's partition count is known. After the count changes, it also waits until the groups that
+//! were assigned under the old count have been sent, so that messages with the same key stay in
+//! order.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! A source's message after the transforms. After a split, it is each element in turn.
+//! Holds a source's message after the transforms have been applied. If a transform splits the
+//! message into several, it yields each of them in turn.
 
 use std::ops::Range;
 

@@ -1,5 +1,6 @@
-//! The checkpoint of a file source. Each entry is stored as its difference from the one before, so
-//! that more than 10,000 fit.
+//! Encodes and decodes the checkpoint of a file source, which has one entry for each followed file.
+//! Each entry is stored as its difference from the previous one, so that more than 10,000 entries
+//! fit within the size limit of a checkpoint.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

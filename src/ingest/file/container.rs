@@ -1,7 +1,9 @@
-//! The records that container runtimes write, and the lines that span several of them.
+//! Parses the log formats of container runtimes (CRI and Docker), and joins the long lines that a
+//! runtime has split into several records.
 //!
-//! A line that is not complete is kept in memory only. The saved position of each file that it
-//! spans therefore stays before it, and a second offset says which of the later lines are sent.
+//! An incomplete line is kept in memory only, so it must be read again after a restart. The saved
+//! position of each file that it spans therefore stays before the line's first record. A second
+//! offset records which later lines have already been sent.
 
 use std::borrow::Cow;
 use std::path::Path;

@@ -1,4 +1,7 @@
-//! Holds back a new file that repeats a followed one: the original may be about to be truncated.
+//! Delays the reading of a new file that begins with the same content as a followed file.
+//!
+//! Rotation by `copytruncate` first copies a log and then truncates the original. If the copy were
+//! read as a new file in between, its lines would be sent twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! One followed file: its identity, how far it is read, and its part of the checkpoint.
+//! The state of one file that the source follows: how the file is recognized, how far it has been
+//! read and acknowledged, and what the checkpoint stores about it.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

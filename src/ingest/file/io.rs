@@ -1,4 +1,5 @@
-//! What a file source requests from its worker, and the answers. One request is outstanding.
+//! The requests that a file source sends to its worker thread, which does the blocking I/O, and the
+//! worker's replies. At most one request is outstanding at a time.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,12 +1,15 @@
-//! `kind = "file"`: one message for each line of the files that match a list of globs.
+//! The source `kind = "file"`, which sends one message for each line of the files that match a list
+//! of globs.
 //!
 //! ```text
 //! scan ─▶ listing ─▶ registry ─▶ credit ─▶ read ─▶ chunk ─▶ lines ─▶ batch
 //! ```
 //!
-//! The worker scans and reads ([`io`]). The [`registry`] decides which file is which and keeps an
-//! [`entry`] for each, and [`lines`] splits a read into messages. A new entry is saved before its
-//! file is read, because the ids of its lines derive from its serial number.
+//! A worker thread lists the directories and reads the files ([`io`]). The [`registry`] recognizes
+//! each listed file, even after rotation, and keeps an [`entry`] for it. When the feed has room for
+//! more messages (a credit), the source requests a read, and [`lines`] splits it into messages. A
+//! new entry is saved before its file is read, because the message ids derive from the entry's
+//! serial number and must stay the same after a crash.
 
 mod checkpoint;
 pub(crate) mod container;

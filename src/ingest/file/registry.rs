@@ -1,9 +1,12 @@
-//! The followed files. Compares each listing with them, and decides which file is which.
+//! Keeps an entry for each followed file, and matches each directory listing against the entries.
 //!
-//! An entry follows content, not a name or an inode. When its inode is absent or has other content,
-//! the next scan searches its directory for the renamed file, a copy or an archive. Every matched
-//! file and every new sibling that no entry claims gets a new entry, which starts at offset 0. An
-//! entry lasts as long as a sibling has its content, so that the sibling is not sent again.
+//! An entry follows a file's content, because log rotation changes names and inodes. When an
+//! entry's inode is missing or has other content, the next scan searches its directory for the
+//! renamed file, a copy or a compressed archive.
+//!
+//! A file that belongs to no entry gets a new one, starting at offset 0, if it matches a glob or is
+//! a new *sibling* (a rotated file of a matched log; see `rotation`). An entry is kept as long as a
+//! sibling has its content, so that the sibling is not sent again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;

@@ -1,6 +1,8 @@
-//! The names that rotation gives to a log's earlier files, which are its *siblings*.
+//! Recognizes the names that log rotation gives to the earlier files of a log. Those files are
+//! called the log's *siblings*.
 //!
-//! The rules are narrow, because a sibling is sent although no glob matches it.
+//! The rules are deliberately narrow, because a sibling's lines are sent although no configured
+//! glob matches it.
 
 use std::cmp::Reverse;
 use std::ffi::OsStr;

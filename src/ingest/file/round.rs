@@ -1,5 +1,6 @@
-//! One listing while it is compared with the entries: which file belongs to which entry, and where
-//! the content of a missing one has gone.
+//! Holds the working state of the registry while it compares one directory listing with its
+//! entries. It records which file belongs to which entry, and searches for the renamed file, copy
+//! or archive that holds the content of a missing file.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

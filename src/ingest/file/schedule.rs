@@ -1,4 +1,5 @@
-//! Which files are kept open, and which one is read next.
+//! Decides which followed files stay open, since a source may use only a limited number of file
+//! descriptors, and which file is read next.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,8 +1,9 @@
-//! Carries a position over to another topic of the same name, such as a standby's copy.
+//! Translates a routed mirror's position to another topic of the same name, such as the copy on a
+//! standby cluster, where the same messages may have other offsets.
 //!
-//! Each partition continues after the last message that was read. That message is looked for at its
-//! old offset, and then from the start of the log. The first match counts, so equal messages can
-//! cause repeats but no loss.
+//! Each partition continues after the last message that was read. That message is searched for at
+//! its old offset first, and then from the start of the log. The first match is used, so identical
+//! messages can cause duplicates but no loss.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! The upstream topics of a routed mirror: which request is next, and what its answer means for the
-//! position under the source's policies.
+//! Tracks the upstream topics of a routed mirror. It chooses the next request, and applies each
+//! reply to the position according to the source's configured policies.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

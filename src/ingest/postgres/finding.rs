@@ -1,4 +1,6 @@
-//! The findings of set-up. Each has a stable code, the found and expected state, and advice.
+//! Defines a *finding*: a problem or a remark that results from checking a Postgres database
+//! against a source's configuration. Each finding has a stable code for programs, the state that
+//! was found, the state that was expected, and advice for the operator.
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
-//! The types whose text is not the name of a stream or topic as a user would write it.
+//! Converts a column value to a stream or topic name, for the types whose Postgres text is not what
+//! a user would expect as a name. For example, `char(n)` loses its padding, and a JSON string loses
+//! its quotes.
 
 use super::envelope::put_bytea;
 use crate::fanout::admission;

@@ -1,8 +1,9 @@
-//! The table descriptions that the server has sent on this connection.
+//! Caches the table descriptions (*relations*) that the server has sent on this connection.
 //!
-//! Relations are stored by OID and used by name: a table that was dropped and recreated is a new
-//! relation under the old name. Every changed description gets a unique version, which is the cache
-//! key for anything derived from it, such as routes and column indexes.
+//! The server identifies a relation by OID, but the configuration refers to it by name. A table
+//! that was dropped and recreated is therefore a new relation under the old name. Every changed
+//! description gets a unique version number, which serves as the cache key for anything derived
+//! from it, such as routes and column indexes.
 
 use std::cell::Cell;
 

@@ -1,4 +1,5 @@
-//! The items that a stream produces. Rows borrow from the received bytes.
+//! Defines the decoded items of a replication stream, such as a changed row and the transaction
+//! that it belongs to. Rows borrow from the received bytes, so that they need not be copied.
 
 use super::relation::Relation;
 use crate::fanout::route::Columns;

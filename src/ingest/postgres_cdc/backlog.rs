@@ -1,9 +1,12 @@
-//! How long rows may gather while a capture catches up.
+//! Decides how long a capture that is catching up may wait between reads of its socket.
 //!
-//! A row that was committed seconds ago can wait a few more milliseconds, and fewer wake-ups help
-//! both sides. This allowed delay (`patience`) grows while the server sends continuously, and
-//! shrinks at a break, which may mean that the server was blocked on a full socket. Only the
-//! server's timestamps are used; on a standby, commit times come from its primary's clock.
+//! A row that was committed seconds ago can wait a few more milliseconds, and fewer, larger reads
+//! save CPU time on both sides. The allowed wait (`patience`) grows while the server sends
+//! continuously. It shrinks after a break in the stream, because the server may have been blocked
+//! on a full socket.
+//!
+//! Only the server's timestamps are used. On a standby, the commit times come from the clock of its
+//! primary.
 
 use std::time::Duration;
 

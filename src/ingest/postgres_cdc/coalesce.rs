@@ -1,13 +1,13 @@
-//! When to let data gather before the next read of the replication socket.
+//! Decides when to pause before reading the replication socket, so that more rows arrive per read.
 //!
-//! A server sends one small packet per row. A reader that takes each at once is woken once per row,
+//! Postgres sends one small packet per row. A reader that takes each at once is woken once per row,
 //! and every wake-up slows the sender. When small reads are frequent, a pause of a millisecond lets
-//! hundreds of rows arrive together. Pauses continue while they collect enough data. After that, a
-//! new streak of small reads is required, so nothing is delayed at low rates.
+//! hundreds of rows arrive together. The pauses continue while they collect enough data. They then
+//! resume only after another series of small reads, so nothing is delayed at low rates.
 //!
-//! Pauses are longer for a server on this host. Data that does not fit the window is merged by the
-//! local kernel and arrives as soon as the window opens, so the reader then drains all of it.
-//! Pauses are longest while the capture is lagging ([`super::backlog`]).
+//! Pauses are longer for a server on this host. The local kernel merges the data that does not fit
+//! into the TCP window and delivers it as soon as the window opens, so the reader gets all of it
+//! after the pause. Pauses are longest while the capture is lagging ([`super::backlog`]).
 //!
 //! The rate is measured as reads per interval, not as the duration of a read, because the same
 //! thread processes rows between reads.

@@ -1,9 +1,9 @@
 //! Estimates the time until `max_slot_wal_keep_size` invalidates the slot.
 //!
-//! `safe_wal_size` shrinks as fast as the retained WAL grows. The rate comes from the retained WAL,
-//! which does not jump by whole segments or with the limit. Even for a healthy capture it is a
-//! sawtooth, so it counts as growing only if the slot confirms nothing, or if its recent troughs
-//! are above its earlier peaks.
+//! The slot's `safe_wal_size` shrinks as fast as its retained WAL grows. The rate is measured on
+//! the retained WAL, because `safe_wal_size` jumps by whole segments and when the limit changes.
+//! The retained WAL rises and falls even for a healthy capture. It therefore counts as growing only
+//! if the slot confirms nothing, or if its recent minimums are above its earlier maximums.
 
 use std::collections::VecDeque;
 use std::time::Duration;

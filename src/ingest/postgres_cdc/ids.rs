@@ -1,11 +1,14 @@
-//! Message ids that are stable across replays.
+//! Computes the message id of a captured row. A row that is sent again gets the same id, so
+//! consumers can drop duplicates.
 //!
 //! ```text
 //! XXH3-128, seed 0, of 28 bytes, all little endian:
 //! system identifier:8 | timeline:4 | commit LSN:8 | ordinal:8
 //! ```
+//!
 //! The timeline is the one on which the commit was written, so that following a promoted standby
-//! does not change the id of an old row. Frozen: a consumer's deduplication outlives releases.
+//! does not change the id of an old row. This formula must never change, because consumers
+//! deduplicate by id across our releases.
 
 use twox_hash::XxHash3_128;
 

@@ -1,12 +1,12 @@
-//! Which tables were captured under which names, over all connections and restarts.
+//! Remembers which tables were captured under which names, across connections and restarts.
 //!
-//! The configuration uses the current table names, and the WAL uses the names at the time of each
-//! change. So a table that was once captured is tracked under any name. Its rows are delivered if
-//! it later has a configured name again. Otherwise they stop the capture until an operator accepts
-//! the loss.
+//! The configuration uses the current table names, but the WAL uses the names at the time of each
+//! change. A table that was once captured is therefore tracked under any name. Rows that it
+//! received under another name are delivered if the table later has a configured name again.
+//! Otherwise they stop the capture until an operator accepts their loss.
 //!
-//! A table that is captured by its schema may leave it. Set-up then releases the table, which stops
-//! nothing.
+//! A table that is captured only as a member of a schema may leave that schema. Set-up then stops
+//! tracking the table, and the capture continues.
 
 use hashbrown::{HashMap, HashSet};
 

@@ -1,8 +1,9 @@
-//! Watches what the publication contains. Postgres sends nothing when a table leaves it, and never
-//! sends the rows that are written until the table is added again.
+//! Detects tables that have left the publication. Postgres does not announce this, and it never
+//! sends the rows that are written before the table is added again.
 //!
-//! Every member has a catalog row with an OID of its own. A member that returns has a new OID, so
-//! its absence is noticed even if no query saw it, as when the daemon was stopped.
+//! Each member of a publication has a catalog row with its own OID. A member that is removed and
+//! added again gets a new OID. Its absence is therefore noticed even if no query ran meanwhile, for
+//! example because the daemon was stopped.
 
 use hashbrown::{HashMap, HashSet};
 

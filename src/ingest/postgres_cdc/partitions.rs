@@ -1,6 +1,8 @@
-//! Watches the partitions of the tables that are published as a whole. Postgres sends nothing for
-//! the rows that come or go when a partition is attached, detached, dropped or truncated, so these
-//! events are found by comparison, also across a restart.
+//! Detects changes to the partitions of a table that is published through its root.
+//!
+//! Postgres sends nothing for the rows that appear or disappear when a partition is attached,
+//! detached, dropped or truncated. This module finds those events by comparing the current
+//! partitions with the previous ones, even across a restart.
 
 use std::collections::BTreeMap;
 

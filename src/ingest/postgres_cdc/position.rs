@@ -1,9 +1,11 @@
-//! The position of a capture, and its timeline history.
+//! Defines the position from which a capture resumes, and the timeline history that it belongs to.
 //!
-//! A position is the end of a complete transaction. A transaction is a repeat exactly when its
-//! final LSN is below that position. Row LSNs are not ordered and are never compared. The count of
-//! acked rows in the next transaction is an optimization: in any doubt, the transaction is repeated
-//! whole.
+//! A position is the end LSN of a complete transaction. A transaction has already been delivered
+//! exactly when its final LSN is below that position. The LSNs of single rows are never compared,
+//! because concurrent transactions make them arrive out of order.
+//!
+//! The position also counts the acknowledged rows of the next transaction. That count only avoids
+//! duplicates: in any doubt, the whole transaction is sent again.
 
 use twox_hash::XxHash3_64;
 

@@ -1,4 +1,4 @@
-//! Transactions that arrive before they are committed: kept until then, in bounded memory.
+//! Buffers the transactions that Postgres streams before their commit, using bounded memory.
 //!
 //! The messages of each transaction form a byte stream, `( length:4 | message ) *`. Full chunks go
 //! to a file, and the rest stays in memory. Integers are little endian:
@@ -8,10 +8,10 @@
 //! magic:4 | xid:4 | n:8 | length:4 | zero:4 | XXH3-64 of the 24 bytes before and the body:8
 //! body, `length` bytes of the stream | zeros
 //! ```
+//!
 //! Messages of aborted sub-transactions are left out when the stream is read back. The checksum
-//! guards
-//! against a disk that returns wrong data, not against a crash: no file outlives its
-//! connection.
+//! guards against a disk that returns wrong data. Crashes need no protection, because no file
+//! outlives its connection.
 
 use hashbrown::HashMap;
 use twox_hash::XxHash3_64;

@@ -1,10 +1,10 @@
-//! Which sub-transactions of a streamed transaction were rolled back.
+//! Finds out which sub-transactions of a streamed transaction were rolled back.
 //!
 //! The server normally reports a rollback with Stream Abort. But if it spilled the sub-transaction
-//! to its own disk before streaming it, it sends the rows and no abort (seen on 14 to 18). Those
-//! rows would be delivered, and would shift the numbers of all later rows. So at the commit, the
-//! capture queries the server's commit log for every sub-transaction that had rows. The slot
-//! retains that log.
+//! to its own disk before streaming it, it sends the rows and no abort (seen on Postgres 14 to 18).
+//! Those rows would be delivered, and would shift the ordinals of all later rows. At the commit,
+//! the capture therefore queries the server's commit log for every sub-transaction that had rows.
+//! The slot keeps the server from truncating that log.
 
 use std::fmt::Write;
 

@@ -1,4 +1,6 @@
-//! Checks the cursor of a table by counting rows, and says when it has missed some or has to wait.
+//! Detects rows that a polling source has missed, by periodically counting the rows behind its
+//! cursor. It also reports when a table has to wait because its journal is full. The journal lists
+//! the rows beyond the cursor that were already sent; see `ingest::cursor`.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! What the catalog says about a polled table, and what the source can promise for it. The daemon
-//! and `tidegate check` run the same query and report the same findings.
+//! Reads the definition of a polled table from the catalog, and derives which delivery guarantees
+//! the source can give for it. The daemon and `tidegate check` run the same query and report the
+//! same findings.
 
 use super::columns::excluded_key;
 use super::key::CursorKey;

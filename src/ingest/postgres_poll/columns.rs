@@ -1,4 +1,5 @@
-//! Checks the rules for columns against polled tables. No page is read before they have passed.
+//! Checks a polling source's column settings against its tables, so that an excluded column is not
+//! exposed by a rename or as part of the cursor. No rows are read before these checks have passed.
 
 use std::slice;
 

@@ -1,6 +1,7 @@
-//! Deletes or marks the rows that a durable checkpoint lists, one table after another.
+//! Deletes rows, or marks them as processed, once a saved checkpoint lists them as delivered. It
+//! handles one table after another.
 //!
-//! It has a session of its own, because the reading session stands still under back-pressure.
+//! It uses its own Postgres session, because back-pressure can block the session that reads.
 
 use super::settings::SessionSettings;
 use super::sql;

@@ -1,4 +1,5 @@
-//! Turns the rows of one table's pages into messages, with the envelope of a capture.
+//! Turns the polled rows of one table into messages, in the same envelope format that a capture
+//! uses.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! What the checkpoint remembers of a table apart from its position: where reading began, how often
-//! it began again, and the last state of the tracking column's sequence.
+//! Holds what the checkpoint stores about a polled table besides its position: the value at which
+//! reading began, how often the table was read again from its start, and the last known state of
+//! the sequence that fills the tracking column.
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;

@@ -1,8 +1,8 @@
-//! The checkpoint that continues after the offsets of Iggy's Postgres source.
+//! Builds a checkpoint from the offsets that Iggy's own Postgres source connector has saved.
 //!
-//! That source keeps a tracking value alone, and may have stopped among rows that share it. Such
-//! rows are read again. A destructive source takes no offset: every row that is still there or
-//! unmarked is unsent, also below the offset.
+//! That connector saves only a value of the tracking column, and may have stopped among several
+//! rows with that value. Those rows are therefore read again. A source that deletes or marks its
+//! rows ignores the offset, because every remaining unmarked row is unsent, even below the offset.
 
 use super::key::{CursorKey, MAX_KEY_BYTES};
 use super::position_text;

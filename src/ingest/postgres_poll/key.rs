@@ -1,4 +1,6 @@
-//! The values that order and identify a row, kept as a DataRow carries them.
+//! Defines the key that orders and identifies a polled row: its tracking value followed by its
+//! primary key. Keys stay in the encoding of a Postgres DataRow message. Message ids are derived
+//! from them here too.
 
 use serde::{Deserialize, Serialize};
 use twox_hash::{XxHash3_64, XxHash3_128};

@@ -1,5 +1,6 @@
-//! What gives a cursor its meaning, apart from the table's identity: the definitions of its
-//! columns, and the history of the server in which its values were seen.
+//! Records the context in which a saved cursor is valid: the types and collations of its columns,
+//! and the WAL history of the server on which its values were read. If either changes, rows may
+//! sort differently or appear behind the cursor.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,6 @@
-//! The request that begins a pass over a table, and its answer.
+//! Builds the *probe*, the request that begins each pass over a polled table, and parses its
+//! result. The probe finds the greatest key that may be read, the open transactions, and the state
+//! of the server.
 
 use super::catalog::PolledLayout;
 use super::history::Sequence;

@@ -1,8 +1,10 @@
-//! How far one table is read, acked, durable and committed, and the checkpoint of all tables.
+//! Tracks how far each polled table has been read, acknowledged, saved and committed, and encodes
+//! the checkpoint of all tables.
 //!
-//! A table has a [`Cursor`], whose settled key is called the *floor*. A destructive source needs
-//! none. It lists rows by their key and `xmin`, from their ack until they are deleted or marked, in
-//! a queue of bytes with absolute offsets.
+//! A table normally has a [`Cursor`]. Its settled key, below which no new row is expected, is
+//! called the *floor*. A *destructive* source, which deletes or marks the rows that it has sent,
+//! needs no cursor. It lists each row by key and `xmin` from its acknowledgement until it is
+//! deleted or marked. That list is a queue of bytes, addressed by absolute offsets.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,6 @@
-//! Finds the changes after which rows can appear below the floor, so that it has to move back.
+//! Detects the events after which new rows can appear behind a table's cursor, such as a recreated
+//! table or a restarted sequence. The cursor must then move back, or the table must be read again
+//! from its start.
 
 use super::catalog::PolledLayout;
 use super::history::Sequence;

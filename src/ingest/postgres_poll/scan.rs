@@ -1,13 +1,14 @@
-//! Decides which range of a table is read next, so that a row that commits late is found.
+//! Decides which key range of a table is read next, so that a row that commits late is not missed.
 //!
 //! A probe returns the greatest key that the cursor may pass, and then the transactions that are
 //! open. Only those can still commit a row below that key, because later ones take greater tracking
 //! values. The key and its transactions form a *horizon*, which is *settled* when they have all
-//! ended. The floor moves only below a settled horizon.
+//! ended. The *floor*, below which nothing is read again, never passes an unsettled horizon.
 //!
-//! Rows are read without waiting. When a transaction ends, the range above the horizon before its
-//! own is read again. The *top* range lies above all horizons. A row can appear anywhere in it, so
-//! it is read again from its start for a small share of the time.
+//! Rows are read without waiting for their horizon to settle. When a transaction ends, its rows may
+//! have become visible, so the source reads again from the horizon that precedes the transaction's
+//! own. The *top* range lies above all horizons. A row can appear anywhere in it, so the source
+//! spends a small share of its time reading that range again from its start.
 
 use std::time::Duration;
 

@@ -1,9 +1,11 @@
-//! The settings of a polling source. Each request is one transaction and sets them for itself, so
-//! none reaches the next user of a pooled session.
+//! Sets the Postgres session parameters that a polling source needs. Each request is one
+//! transaction and sets them only for itself, so they cannot affect the next user of a pooled
+//! session.
 //!
-//! They fix the text of values. The application's own SQL, such as a view, a policy or a trigger,
-//! expects the role's `search_path` and time zone instead. A query that runs such SQL therefore
-//! collects its rows under those, and switches back before the server turns them into text.
+//! The parameters make the text form of values predictable. But the application's own SQL, such as
+//! a view, a policy or a trigger, expects the role's `search_path` and time zone. A query that runs
+//! such SQL therefore collects its rows under the role's parameters, and switches to ours before
+//! the server converts the rows to text.
 
 use crate::pg_wire::query::{self, Rows, quote_literal};
 use crate::pg_wire::startup::PINNED_SETTINGS;

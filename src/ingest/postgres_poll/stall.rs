@@ -1,8 +1,8 @@
-//! Limits how long back-pressure may keep a page's query open.
+//! Limits how long back-pressure may keep a polling query open.
 //!
-//! A server that waits to send rows keeps its snapshot and its lock on the table. A migration
-//! queues behind that lock, and the application behind the migration. So the source gives up such
-//! a page, and requests nothing more until the feed grants a credit again.
+//! While the server waits to send rows, it keeps its snapshot and its lock on the table. A schema
+//! migration would queue behind that lock, and the application behind the migration. The source
+//! therefore abandons such a query, and starts no other until the feed has room for rows again.
 
 use std::time::Duration;
 

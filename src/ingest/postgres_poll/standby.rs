@@ -1,4 +1,5 @@
-//! Says when a standby has stopped following its primary, so that its tables only seem idle.
+//! Reports when a polled standby has stopped replaying its primary's WAL. Its tables would
+//! otherwise look merely idle.
 
 use std::time::Duration;
 

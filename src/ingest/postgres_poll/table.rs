@@ -1,7 +1,9 @@
-//! Polls one table: describe and prepare it, then probe it and read pages up to the probe's key.
+//! Polls one table. It first reads the table's definition and prepares it. Each pass then runs a
+//! probe, which finds the greatest key to read, and reads pages of rows up to that key.
 //!
-//! A destructive source has no floor. Each of its passes begins at the start of the table, after
-//! the rows of the last pass are deleted or marked, apart from those of failing destinations.
+//! A source that deletes or marks its rows keeps no cursor, so each of its passes begins at the
+//! start of the table. A pass waits until the rows of the previous one are deleted or marked,
+//! except for the rows whose destinations are failing.
 
 use std::sync::Arc;
 use std::time::Duration;

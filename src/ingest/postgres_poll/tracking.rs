@@ -1,5 +1,6 @@
-//! What the values of a tracking column mean: which lie in the future, which can no longer be
-//! written, and when a row with a known key is a new version.
+//! Interprets the values of the tracking column, by which a table is polled. It decides which
+//! values lie in the future, which are too old for any new row to get, and whether a row with a
+//! known key is a new version of that row.
 
 use std::time::Duration;
 

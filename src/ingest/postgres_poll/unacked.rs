@@ -1,9 +1,10 @@
-//! The rows of one table that a destructive source has sent, until their own destination acks them.
+//! Tracks the sent rows of a source that deletes or marks them, until each row's destination has
+//! acknowledged it.
 //!
-//! Such a source needs no position, because the table is its queue. So a failing destination delays
-//! only its own rows: those that were sent wait here, and the later ones are *deferred*, which
-//! leaves them in the table. A destination stays deferred for the rest of a pass, and the next pass
-//! begins at the start of the table, so its rows keep their order.
+//! Such a source needs no position, because the table itself is its queue. A failing destination
+//! therefore delays only its own rows. Those already sent wait here, and later ones are *deferred*,
+//! which means that they stay in the table. A destination remains deferred for the rest of a pass,
+//! and the next pass begins at the start of the table, so its rows keep their order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

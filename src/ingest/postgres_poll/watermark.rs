@@ -1,4 +1,8 @@
-//! The newest tracking value as it was a look-back ago, by a clock that stalls with the writers.
+//! Remembers what the greatest tracking value of a table was one `look_back` interval ago. Rows up
+//! to that value are assumed to have committed, so the cursor may pass them.
+//!
+//! The interval is normally measured by a clock that advances only while new rows appear, or while
+//! a standby replays commits. Writers that are all stalled therefore do not use it up.
 
 use std::time::Duration;
 

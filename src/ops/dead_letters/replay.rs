@@ -1,10 +1,11 @@
-//! Sends the letters that the present configuration admits, each once.
+//! Sends the dead letters that the current configuration accepts to their destinations, each once.
 //!
 //! ```text
 //! read the destination's end ─▶ save the send ─▶ send ─▶ mark its letters ─▶ save
 //! ```
 //!
-//! A replay that finds a saved send looks for its messages after that end.
+//! Each send is recorded before it is made. If a replay is interrupted, the next one finds that
+//! record, and searches the destination from the recorded end offset for the messages that arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Arrays, in text and in binary form, as nested JSON arrays.
+//! Converts Postgres arrays, in text or binary format, to nested JSON arrays.
 //!
 //! ```text
 //! text    [2:3][0:1]={{1,NULL},{"a,b","say \"x\""}}

@@ -1,4 +1,4 @@
-//! Values in binary form.
+//! Converts values from Postgres's binary format to JSON.
 
 use super::{
     Codec, Malformed, ValueOptions, array, boolean_text, bytea, char_value, datetime, float,

@@ -1,4 +1,5 @@
-//! bytea: both text forms and the bytes themselves, as base64.
+//! Converts `bytea` values to base64. The input is either the raw bytes or one of Postgres's two
+//! text formats:
 //!
 //! ```text
 //! hex     \x 00ff…

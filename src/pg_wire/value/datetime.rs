@@ -1,8 +1,9 @@
-//! Dates and times: from the server's ISO text and from microseconds since 2000.
+//! Converts dates and times to JSON, from Postgres's ISO text or from its binary format, which
+//! counts from the year 2000.
 //!
-//! A timestamp with a four-digit AD year becomes `2024-01-02T03:04:05.12`, with `Z` if it has a
-//! zone; the fraction keeps the digits the server has. Infinity, years beyond 9999 and BC have no
-//! such form and keep the server's text.
+//! A timestamp with a four-digit AD year becomes `2024-01-02T03:04:05.12`, followed by `Z` if it
+//! has a time zone. The fraction keeps the digits that the server has. Infinity, years beyond 9999
+//! and BC dates cannot be written in this form, so they keep the server's text.
 
 use super::number::{digits, padded, signed, two};
 use super::{Malformed, json_string};

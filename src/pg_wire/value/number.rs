@@ -1,4 +1,5 @@
-//! Integers, numeric, and the check that a text is a JSON number.
+//! Converts integers and `numeric` values to JSON, and checks whether a text is a valid JSON
+//! number. The binary format of `numeric` is:
 //!
 //! ```text
 //! numeric  count:2 weight:2 sign:2 scale:2 ( digit:2 ) * count      digits in base 10000

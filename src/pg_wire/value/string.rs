@@ -1,4 +1,4 @@
-//! Text as a JSON string.
+//! Writes text as a quoted and escaped JSON string.
 
 use wide::i8x16;
 

@@ -1,4 +1,5 @@
-//! Moving on to the next node when the current one refuses writes because it does not lead.
+//! Moves a feed to the next node of a cluster when the current node refuses writes because it is
+//! not the leader.
 //!
 //! Mirror feeds and routed feeds share these parts. [`Rotation`] chooses when and where to move,
 //! and [`Dialer`] obtains the connection slots.

@@ -1,8 +1,8 @@
-//! Watches the kernel's counters of one socket to Iggy.
+//! Reads the kernel's TCP counters for one socket to Iggy.
 //!
-//! They show the bytes on the wire, and whether a slow link still moves. A write ends when its
-//! bytes are in the kernel's buffer, and on a thin link that buffer may need a minute to empty. The
-//! requests in it must not time out meanwhile.
+//! The counters give the bytes on the wire, and show whether a slow link is still making progress.
+//! A write completes as soon as its bytes are in the kernel's send buffer, and on a slow link that
+//! buffer may need a minute to empty. The requests in it must not time out meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The status of a mirror feed, and the counts that tell when a running feed is stalled.
+//! Derives the status of a mirror feed. It also tracks the feed's progress, so that a feed which
+//! has messages to copy but does not advance is reported as stalled.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! The node of the destination that a mirror feed sends to, and its moves to other nodes.
+//! Tracks the destination node that a mirror feed sends to, and moves the feed to other nodes.
 //!
-//! An advertised address may lead to another cluster. A node that is not configured must therefore
-//! show the same topic as a configured address. If it does not, the feed concludes nothing from
-//! it, quarantines it and returns to the configured addresses.
+//! An address that a cluster advertises may lead to a different cluster from here. A node that is
+//! not in the configuration must therefore show the same topic as a configured address does. If it
+//! does not, the feed ignores its replies, quarantines it, and returns to the configured addresses.
 
 use std::iter::once;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,4 +1,5 @@
-//! The watch of one topic: when it is looked up next, and which partitions a lookup wakes.
+//! Decides when an idle upstream topic is looked up next, and which of its partitions' feeds the
+//! result wakes. The *summary* below is the control thread's report of which streams have changed.
 //!
 //! | the topic | is looked up |
 //! |---|---|
@@ -6,8 +7,8 @@
 //! | is silent, and no summary covers it | every [`IdlePace::interval`] |
 //! | is silent, and a summary covers it | when its stream has changed, then less and less often |
 //!
-//! The lookups after a change repeat, because the summary may come from a node that is ahead of
-//! the one that answers them.
+//! After a change, the topic is looked up repeatedly, because the summary may come from a node that
+//! is ahead of the node that answers the lookups.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,7 +1,9 @@
-//! Times the sends of a routed feed, and sizes the next ones: see [`crate::fanout::send_size`].
+//! Measures how long the sends of a routed feed take, and chooses the size of the next ones by the
+//! rule in [`crate::fanout::send_size`].
 //!
-//! A batch keeps its size, so that latency and the reuse of buffers do not depend on the path. On a
-//! long path a send merges several batches, and the window of batches grows by the same factor.
+//! The size of a batch stays fixed, so that latency and the reuse of buffers do not depend on the
+//! network path. On a path with a long round trip, one send merges several batches instead, and the
+//! number of batches that may be unacknowledged grows by the same factor.
 
 use std::collections::BTreeMap;
 

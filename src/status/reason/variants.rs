@@ -1,4 +1,5 @@
-//! Advice for the cases that a reason's own advice does not suit.
+//! Holds alternative advice for the situations in which the default advice of a reason code does
+//! not apply.
 
 use super::*;
 

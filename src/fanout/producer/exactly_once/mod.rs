@@ -1,5 +1,6 @@
-//! `exactly_once`: leaves out the messages that their topic already has. In doubt a message is
-//! sent, and the doubt is reported.
+//! Implements `exactly_once` for routed sources. After a restart or a send with an unknown outcome,
+//! it reads the destination and skips the messages that are already there. If it cannot tell, it
+//! sends the message and reports a possible duplicate.
 //!
 //! ```text
 //! first send to a partition ─▶ look up its end ─▶ save it ─▶ send

@@ -1,5 +1,6 @@
-//! What a source with `exactly_once` knows of one destination partition: how far it has seen the
-//! log, and where the messages begin that its checkpoint does not cover.
+//! Tracks one destination partition for a source with `exactly_once`. It records how far the source
+//! has seen the partition's log, and the offset of the first message that the checkpoint does not
+//! cover, which is where reading back begins after a crash.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,6 @@
-//! One destination topic of a source with `exactly_once`: its partitions in use, and the messages
-//! that were found in them. A replay may choose another partition, so those are matched by topic.
+//! Tracks one destination topic for a source with `exactly_once`: the partitions in use, and the
+//! source's own messages that were found by reading them back. Messages are matched across the
+//! whole topic, because a replay may assign a message to another partition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,12 +1,14 @@
-//! The user headers and the message id that come from a row's columns.
+//! Derives a message's user headers and id from the columns of a row. The type of the id column
+//! decides how its value becomes a 128-bit id:
 //!
 //! ```text
 //! uuid      its 128 bits, the first digit being the most significant
 //! integer   its value; a negative one as two's complement of 128 bits
 //! other     XXH3-128, seed 0, of the server's text
 //! ```
-//! A server takes the id 0 as "none", so 0 and the nil UUID count as text. Frozen: a consumer's
-//! deduplication outlives releases.
+//!
+//! An Iggy server takes the id 0 to mean "no id", so the integer 0 and the nil UUID are hashed as
+//! text. These rules must never change, because consumers deduplicate by id across our releases.
 
 use std::cell::{Cell, RefCell};
 

@@ -1,4 +1,6 @@
-//! Checks the names in the rules against the tables of a source, for captures and for polling.
+//! Checks the table and column names in a source's column settings against its actual tables. A
+//! misspelled name could otherwise publish a column that was meant to be excluded. Captures and
+//! polling sources both use these checks.
 
 use crate::config::{ColumnFilter, ColumnList, ColumnRules, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};

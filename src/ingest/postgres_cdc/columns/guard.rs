@@ -1,12 +1,14 @@
-//! Decides which columns of a relation are sent, while tables and columns change their names.
+//! Decides which columns of a change are sent, so that an excluded column stays excluded even when
+//! tables and columns are renamed.
 //!
-//! The lists hold the names of the catalog, which set-up has verified. The WAL holds the names at
-//! the time of each change, and does not say which column was renamed. So:
+//! The configured column lists use the current names, which set-up has verified in the catalog. The
+//! WAL has the names from the time of each change, and does not say which column was renamed. The
+//! treatment of a change therefore depends on whether the last set-up saw its table:
 //!
 //! | a change of | committed before set-up | committed after set-up |
 //! |---|---|---|
-//! | a known table | is judged by the [`places`] of its columns | repeats set-up if they are new |
-//! | another table | lacks what any list may exclude | repeats set-up |
+//! | a known table | is matched by position ([`places`]) | repeats set-up if its columns differ |
+//! | an unknown table | is sent without any column that a list may exclude | repeats set-up |
 
 use std::sync::Arc;
 

@@ -1,7 +1,9 @@
-//! Follows excluded columns from one set-up to the next, and across restarts.
+//! Remembers which columns were excluded, from one set-up to the next and across restarts, so that
+//! renaming a column or a table cannot expose its values.
 //!
-//! A table keeps its OID and a column its number under any name. A column that was excluded may be
-//! sent only once the lists have ceased to exclude it under the names that it had.
+//! Tables are tracked by OID and columns by `attnum`, which a rename does not change. A column that
+//! was excluded may be sent only after the operator has changed the column lists so that they no
+//! longer exclude it under its earlier names.
 
 use std::collections::BTreeMap;
 

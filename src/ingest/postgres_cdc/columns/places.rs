@@ -1,8 +1,10 @@
-//! Recognizes the columns of an old change by their places.
+//! Matches the columns of an old change to those in the catalog by their positions (*places*),
+//! because their names may have changed since.
 //!
-//! A change lists the columns of its time in the order of their numbers, which no rename alters. A
-//! column's place is therefore known up to the earlier columns that were dropped since. Within that
-//! range a name decides, and where none does, an excluded column may be at any of those places.
+//! A change lists its columns in `attnum` order, which a rename does not alter. A column's position
+//! is therefore uncertain only by the number of earlier columns that have been dropped since.
+//! Within that range, a matching name identifies the column. If no name matches, an excluded column
+//! could be at any of those positions.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -1,8 +1,9 @@
-//! Compares a table with what set-up saw, each time that the server describes it again.
+//! Checks a table against the catalog each time that the server describes it again in the stream.
 //!
-//! A description has only names, and a partition's rows carry the name of its root. So it does not
-//! show that a name has passed to another column, or that a partition has come from another table.
-//! The rows behind it wait for the catalog's answer.
+//! The server's description identifies columns only by name, and a partition's rows carry the name
+//! of its root table. It therefore does not reveal that a name now belongs to another column, or
+//! that a partition has come from another table. Either could expose an excluded column, so the
+//! following rows wait until a catalog query has shown that the table is as set-up saw it.
 
 use hashbrown::HashMap;
 

@@ -1,5 +1,6 @@
-//! The tables that the configured schemas had at the last survey. Postgres sends nothing when a
-//! table leaves or joins a schema, so these events are found by comparison.
+//! Remembers which tables the captured schemas contained at the last catalog query (*survey*).
+//! Postgres sends nothing when a table joins or leaves a schema, so these events are found by
+//! comparing each survey with the previous one.
 
 use hashbrown::HashMap;
 

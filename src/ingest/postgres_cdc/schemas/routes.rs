@@ -1,4 +1,6 @@
-//! The routing columns of tables that are captured by their schema.
+//! Warns when a table that is captured as a member of a schema lacks a routing column. Such tables
+//! can be created or replaced at any time, so the capture does not stop. It routes the rows as if
+//! the column were NULL.
 
 use crate::config::{CapturePlan, TableName, Tables};
 use crate::fanout::producer::Producer;

@@ -1,4 +1,5 @@
-//! The finding of a new slot that waits for open transactions.
+//! Builds the finding that names the open transactions which delay the creation of a slot. Postgres
+//! cannot finish creating a logical slot until they have ended.
 
 use super::{SetupAnswer, facts};
 use crate::ingest::postgres::finding::{Finding, Level};

@@ -1,4 +1,6 @@
-//! Checks the rules for columns against the catalog, and finds the lists of each captured table.
+//! Checks a capture's column settings against the catalog during set-up, and determines which
+//! include and exclude lists apply to each captured table. A list also applies to the partitions
+//! and the inheriting tables of the table that it names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,9 @@
-//! Keeps the lists of a parent on a table that has left it, by DETACH PARTITION or NO INHERIT.
+//! Keeps applying a parent table's column lists to a table that has left it by DETACH PARTITION or
+//! NO INHERIT, so that its excluded columns stay excluded.
 //!
-//! Such a table is known from an earlier set-up. One that came and went unseen is recognized by the
-//! trace that this leaves in the catalog, and by having most of the parent's columns.
+//! Such a table is usually known from an earlier set-up. A table that was attached and detached
+//! between two set-ups is recognized by the trace that this leaves in the catalog, and by having
+//! most of the parent's columns.
 
 use crate::config::{ColumnRules, TableName};
 use crate::ingest::postgres::columns::names;

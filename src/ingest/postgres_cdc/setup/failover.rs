@@ -1,9 +1,10 @@
-//! Failover slots, which the standbys of Postgres 17 and later copy from their primary.
+//! Supports failover slots, which standbys of Postgres 17 and later copy from their primary.
 //!
-//! A copy cannot be read before its standby is promoted, so such a capture connects only to a
-//! primary. The copy's position lags, and the stream then starts at the saved position as after any
-//! reconnect. That position is in the standby's WAL because the primary sends a failover slot only
-//! what the slots in `synchronized_standby_slots` have confirmed.
+//! A standby's copy of the slot cannot be read before the standby is promoted, so such a capture
+//! connects only to a primary. After a promotion the copy may lag behind, and the stream then
+//! starts at our saved position, as after any reconnect. The promoted server has that position in
+//! its WAL, because a primary sends a failover slot only the WAL that the slots in
+//! `synchronized_standby_slots` have confirmed.
 
 mod readiness;
 #[cfg(test)]

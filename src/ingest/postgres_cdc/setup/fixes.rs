@@ -1,4 +1,5 @@
-//! The steps that several findings advise, as templates of [`crate::status::advice`].
+//! Holds the instructions that the advice of several findings shares. They are templates whose
+//! placeholders [`crate::status::advice`] fills in.
 
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::quoted;

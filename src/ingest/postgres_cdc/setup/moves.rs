@@ -1,4 +1,6 @@
-//! Findings about rows that an UPDATE moves to another stream, topic or partition.
+//! Checks the tables in which an UPDATE of a routing column can move a row to another stream, topic
+//! or partition. To send a delete to the row's old destination, the capture needs the old values of
+//! those columns, so they must be part of the replica identity.
 
 use super::SetupOptions;
 use super::facts::{ColumnFact, Table};

@@ -1,4 +1,5 @@
-//! The options, the queries and the result of set-up.
+//! Defines the interface of the set-up state machine: the options that it takes, the queries that
+//! it asks its caller to run, and its result.
 
 use std::time::Duration;
 

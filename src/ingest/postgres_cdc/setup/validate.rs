@@ -1,4 +1,5 @@
-//! Derives findings from the facts about a database. It runs no query and changes nothing.
+//! Compares the facts that set-up has read from a database with what the capture requires, and
+//! reports each mismatch as a finding. It runs no query and changes nothing.
 
 mod columns;
 mod identity;

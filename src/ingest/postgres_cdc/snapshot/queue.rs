@@ -1,7 +1,8 @@
-//! The tables that have a snapshot, and how far each is.
+//! Tracks the tables whose existing rows are being sent (a *snapshot*), and the progress of each.
 //!
-//! A table has two cursors. One covers the rows that are appended, and one the acked batches. Only
-//! the second is saved, in the same checkpoint as the position of those batches (I1).
+//! Each table has two cursors. One covers the rows that were appended to batches, and the other
+//! only the rows whose batches are acknowledged. Only the second is saved, in the same checkpoint
+//! as the WAL position of those batches, so a restart skips no row (I1).
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,8 +1,10 @@
-//! The delivered changes of a table that a chunk may not see.
+//! Remembers the keys that the replication stream has changed while a table is read in chunks. A
+//! chunk's row is left out if the chunk could not see a change that was already delivered, because
+//! the older row would otherwise overwrite that change.
 //!
 //! Visibility is decided by transaction id and not by LSN, because a transaction can be in the WAL,
-//! and streamed, before a query sees it. A change is forgotten once a snapshot sees it, since every
-//! later snapshot does too.
+//! and streamed, before a query sees it. A change is forgotten once a chunk's MVCC snapshot sees
+//! it, since every later one does too.
 
 use std::str::FromStr;
 

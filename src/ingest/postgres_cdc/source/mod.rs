@@ -1,10 +1,12 @@
-//! [`PostgresCdc`], the [`Source`] for one logical replication slot.
+//! Implements [`PostgresCdc`], the [`Source`] that captures one logical replication slot.
 //!
 //! ```text
 //! Stopped ─▶ Dialling ─▶ SettingUp ─▶ Saving ─▶ Starting ─▶ Streaming ─▶ Draining
 //! ```
-//! This file follows the sessions from the connect to the open stream, which [`replication`] runs.
-//! Sealed batches outlive a lost session, and the next stream continues after them.
+//!
+//! This file takes the sessions from connecting to the start of the stream, and [`replication`]
+//! runs the open stream. Batches that were already sealed are still delivered after a session is
+//! lost, and the next stream continues after them.
 
 pub(crate) mod benchmark;
 mod encoder;

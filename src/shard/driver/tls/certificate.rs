@@ -1,5 +1,6 @@
-//! Reads what rustls does not tell of an X.509 certificate: its common name and its version.
-//! Certificates created as the Postgres manual shows have no other name, and may be of version 1.
+//! Extracts the common name and the version from an X.509 certificate, which rustls does not
+//! expose. They are needed because a certificate that was created as the Postgres manual describes
+//! has no subject alternative name, and may be of version 1.
 
 use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
 use x509_cert::der::{AnyRef, Decode, Tagged};

@@ -1,5 +1,6 @@
-//! Dates, times and intervals from the server's text, with `DateStyle = ISO` and
-//! `IntervalStyle = postgres`. Each function returns `None` for any other text.
+//! Parses dates, times and intervals for the Debezium envelope. The input is the text that Postgres
+//! writes with `DateStyle = ISO` and `IntervalStyle = postgres`. Each function returns `None` for
+//! any other text.
 
 use crate::time::{civil_from_days, days_from_civil};
 

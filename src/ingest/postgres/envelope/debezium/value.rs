@@ -1,5 +1,7 @@
-//! Values as Debezium writes them with its defaults. Its decimals are unreadable without a schema,
-//! so `numeric_as` chooses between its other modes, `double` and `string`.
+//! Writes column values as Debezium does with its default settings.
+//!
+//! Decimals are the exception, because Debezium's default encoding of them cannot be read without a
+//! schema. The setting `numeric_as` chooses between its other two modes, `double` and `string`.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,5 @@
-//! Findings about columns: those that changes may lack, and those that the plan names.
+//! Reports the columns that captured changes may lack, and checks the columns that the
+//! configuration names.
 
 use super::super::SetupOptions;
 use super::super::facts::{ColumnFact, Published, Server};

@@ -1,8 +1,11 @@
-//! Replica identities that work with the publication and the payload.
+//! Checks that each table's replica identity suits the publication and the payload.
 //!
-//! Postgres makes the application's UPDATE and DELETE fail unless a column list contains the whole
-//! identity, which rules out FULL, and the identity contains every column of a row filter. A DELETE
-//! carries the identity, so an outbox whose identity has the payload publishes each event again.
+//! Postgres rejects the application's UPDATE and DELETE statements in two cases: if the
+//! publication's column list lacks a column of the identity (so FULL cannot be used with a list),
+//! and if its row filter uses a column outside the identity.
+//!
+//! A captured DELETE carries the identity's columns. If the identity of an outbox table includes
+//! the payload column, deleting a row therefore publishes its event a second time.
 
 use twox_hash::XxHash3_64;
 

@@ -1,4 +1,4 @@
-//! Findings about the schemas in `tables`.
+//! Checks the entries of `tables` that capture a whole schema, such as `"sales.*"`.
 
 use super::super::facts::{ColumnFact, Server};
 use super::super::{SetupOptions, sql};

@@ -1,5 +1,8 @@
-//! The rows of one chunk. They wait in the socket until the stream has reached the watermark, and
-//! are then read against credits, so a chunk of any size takes the memory of one read.
+//! Receives the rows of one chunk of a table snapshot.
+//!
+//! The rows stay in the socket until the replication stream has reached the chunk's watermark, a
+//! marker in the WAL that follows every transaction which the chunk can see. They are then read
+//! only as fast as the feed has room, so a chunk of any size needs the memory of one read.
 
 use std::time::Duration;
 

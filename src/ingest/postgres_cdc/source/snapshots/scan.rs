@@ -1,9 +1,14 @@
-//! Reads one table, chunk after chunk, with one unbroken [`Window`].
+//! Runs the queries that read one table for a snapshot, chunk after chunk. A single [`Window`]
+//! records the table's concurrent changes for the whole scan.
 //!
 //! ```text
 //! describe ─▶ writers ─▶ begin ─▶ watermark, rows ─▶ end ─▶ begin …
 //!                          └─▶ end, pause ─▶ begin      while an earlier writer is not visible
 //! ```
+//!
+//! The step `writers` lists the open transactions that may have written to the table before the
+//! recording began. No chunk is read until they are visible, because the window lacks their
+//! changes.
 
 use std::time::Duration;
 
