@@ -1,5 +1,6 @@
 //! Builds a batch in place, message by message. The caller writes the payload and user headers
-//! directly after the frame header, and nothing is copied when the batch is sealed.
+//! directly after the header of its message frame (one message with its header). Nothing is copied
+//! when the batch is sealed, which is the final step that makes it ready to send.
 //!
 //! ```text
 //! frame while unsealed: | 0 | id:16 | 0:8 | headers length:4 | payload length:4 | origin:8 | …
@@ -28,7 +29,7 @@ pub struct BatchBuilder {
     /// out again.
     before: Span,
     count: u32,
-    /// The position of the last message's frame in the buffer.
+    /// The byte index in the buffer at which the last message frame starts.
     last: usize,
 }
 
@@ -68,13 +69,15 @@ impl<'a> UnsealedMessage<'a> {
 /// Why a message was not added to the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeftOut<E> {
-    /// As a record of its own, the message has at least this many bytes, which exceeds the limit.
+    /// The message is too large: a record with only this message would have at least this many
+    /// bytes.
     TooLarge(usize),
-    /// The message's writer returned this error.
+    /// The closure that writes the message's payload returned this error.
     Declined(E),
 }
 
-/// Writes a message: appends the payload, then the user headers, and returns the headers' length.
+/// A closure that writes a message: it appends the payload, then the user headers, and returns the
+/// headers' length.
 pub trait Body<E>: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>> {}
 
 impl<E, F: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>>> Body<E> for F {}
@@ -87,7 +90,7 @@ struct Span {
 }
 
 impl Default for Span {
-    /// An empty span. The first message sets both ends.
+    /// An empty range. The timestamp of the first message becomes both the oldest and the newest.
     fn default() -> Span {
         Span { oldest: u64::MAX, newest: 0 }
     }
@@ -120,7 +123,7 @@ impl BatchBuilder {
         self.count == 0
     }
 
-    /// The size of the sealed record: batch header and frames.
+    /// The size of the sealed record: the batch header and the message frames, in bytes.
     pub fn record_len(&self) -> usize {
         BATCH_HEADER_LEN.saturating_add(self.blob.len())
     }
@@ -147,8 +150,8 @@ impl BatchBuilder {
         self.count < u32::MAX && self.span.with(origin_timestamp).fits()
     }
 
-    /// Adds a message if it has at most `most` bytes as a record of its own. The caller must check
-    /// [`BatchBuilder::takes`] first. A refused message leaves the batch unchanged.
+    /// Adds a message unless a record with only this message would exceed `most` bytes. The caller
+    /// must check [`BatchBuilder::takes`] first. A refused message leaves the batch unchanged.
     #[inline(always)]
     pub fn add<E>(
         &mut self,
@@ -260,9 +263,9 @@ impl BatchBuilder {
         let mut delta = 0u32;
         let mut next = number(&mut self.blob, delta, oldest);
         while let Some((frame, rest)) = next {
-            // Write the next frame's header before hashing this frame. The CPU stalls when it reads
-            // bytes that were just written in smaller pieces, and this gives those writes time to
-            // finish.
+            // Write the header of the next message frame before hashing this one. The CPU stalls
+            // when it reads bytes that were just written in smaller pieces, and this gives those
+            // writes time to finish.
             delta = delta.saturating_add(1);
             next = number(rest, delta, oldest);
             let (place, hashed) = frame.split_first_chunk_mut()?;
@@ -277,7 +280,8 @@ impl BatchBuilder {
         Some(Relay::sealed(self.blob.into(), header))
     }
 
-    /// Accounts for a message whose frame was just written at `start`.
+    /// Updates the message count and the timestamp range for a message whose frame starts at byte
+    /// `start` of the buffer.
     #[inline(always)]
     fn count_in(&mut self, start: usize, origin: u64) {
         self.before = self.span;
@@ -292,7 +296,8 @@ impl BatchBuilder {
     }
 }
 
-/// Fills in the lengths of a frame whose last `headers` bytes are user headers, if they fit.
+/// Writes the lengths of the payload and of the user headers into the header of a message frame,
+/// whose last `headers` bytes are the user headers. Returns `None` if a length exceeds 32 bits.
 #[inline(always)]
 fn put_lengths(frame: &mut [u8], headers: usize) -> Option<()> {
     let (header, body) = frame.split_first_chunk_mut::<FRAME_HEADER_LEN>()?;
@@ -302,7 +307,7 @@ fn put_lengths(frame: &mut [u8], headers: usize) -> Option<()> {
     Some(())
 }
 
-/// The [`Body`] that copies these bytes.
+/// Returns a [`Body`] closure that writes a message by copying this payload and these user headers.
 pub fn copy_of(payload: &[u8], user_headers: &[u8]) -> impl Body<Infallible> {
     move |out| {
         out.extend_from_slice(payload);
@@ -311,7 +316,8 @@ pub fn copy_of(payload: &[u8], user_headers: &[u8]) -> impl Body<Infallible> {
     }
 }
 
-/// Completes the first frame except for its checksum, and returns it with the rest of the blob.
+/// Writes the offset delta and the timestamp delta into the first message frame of `blob`, which
+/// then lacks only its checksum. Returns that message frame and the bytes after it.
 #[inline(always)]
 fn number(blob: &mut [u8], offset_delta: u32, oldest: u64) -> Option<(&mut [u8], &mut [u8])> {
     let (frame, rest) = blob.split_at_mut_checked(Frame::at(blob, 0)?.end)?;

@@ -1,5 +1,5 @@
 //! Encodes requests. A request becomes one small buffer of exactly its size. A send also refers to
-//! the frames of its record, so the driver needs one vectored write and copies no payload.
+//! the message frames of its record, so the driver needs one vectored write and copies no payload.
 //!
 //! ```text
 //! poll  header | consumer 01 01 04 id:4 | stream | topic | 01 partition:4
@@ -9,9 +9,9 @@
 //! names         02 length:1 utf-8          partitioning  01 00 or 02 04 partition:4
 //! ```
 //!
-//! `length` counts from the stream through the count. Metadata operations carry a checksum of
-//! their body, which makes a reused number with another body visible to the server; sends and
-//! reads do not, it would cost one more pass over the bytes.
+//! `length` counts from the stream through the count. A request that changes metadata carries a
+//! checksum of its body, so that the server notices if a request number is reused with another
+//! body. Sends and reads carry none, because it would cost one more pass over the bytes.
 
 use std::fmt;
 
@@ -35,8 +35,9 @@ use super::layout::{bad_length, put_consumer, put_name};
 use super::record::{Relay, encode_header};
 use crate::secret::{Secret, wiped};
 
-/// The consumer every poll names. Nothing is ever stored under it: polls carry an explicit
-/// position and never auto-commit, so sharing it with another consumer is harmless.
+/// The consumer id that every poll request carries. The server never stores an offset under it,
+/// because our polls say where to start and never auto-commit. Another consumer may therefore use
+/// the same id.
 pub const POLL_CONSUMER_ID: u32 = 1;
 
 /// What this client calls itself at login.
@@ -70,15 +71,17 @@ impl fmt::Debug for Credentials {
 /// A request ready for one vectored write: `head`, then `tail`, then `more`.
 #[derive(Clone)]
 pub struct Outgoing {
-    /// Frame header and body, or for a send everything up to and including the batch header.
+    /// The request's header and body. For a send, it is everything up to and including the batch
+    /// header.
     pub head: Bytes,
-    /// The frames of a send, shared with the record.
+    /// The message frames of a send. They share the record's buffer, so they are not copied.
     pub tail: Option<Bytes>,
-    /// Further frames, from other buffers.
+    /// Further message frames of a send, if its batch was merged from several buffers.
     pub more: Vec<Bytes>,
 }
 
-/// The header fields that do not depend on the request.
+/// The fields of a request's header that identify the client, its session and the request's number.
+/// They are the same for every kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The id that the client chose at its login.
@@ -208,8 +211,8 @@ pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing,
     Draft::new(OP_REGISTER, 0, head).seal_with_checksum(envelope).map(Outgoing::wiped)
 }
 
-/// Length of the frame that sends a record of `record_len` bytes: above [`MAX_REQUEST`] no
-/// server takes it, and [`encode`] refuses it.
+/// The length of the request that sends a record of `record_len` bytes. No server accepts a request
+/// above [`MAX_REQUEST`], so [`encode`] refuses it.
 pub fn send_frame_len(stream: &str, topic: &str, to: SendTo, record_len: usize) -> usize {
     [HEADER_LEN, 4, send_metadata_len(stream, topic, to), record_len]
         .into_iter()
@@ -293,7 +296,7 @@ fn send(stream: &str, topic: &str, to: SendTo, record: &Relay) -> Result<BytesMu
     Ok(buf)
 }
 
-/// A head buffer with a zeroed header and room for `body` bytes after it.
+/// Allocates a request's buffer, with a zeroed header and room for `body` bytes after it.
 pub(super) fn head(body: usize) -> BytesMut {
     let mut buf = BytesMut::with_capacity(HEADER_LEN.saturating_add(body));
     buf.put_bytes(0, HEADER_LEN);
@@ -306,7 +309,7 @@ fn cold(body: &impl WireEncode) -> BytesMut {
     buf
 }
 
-/// A frame whose header is still zero.
+/// A request whose body is encoded, and whose header is still filled with zeros.
 pub(super) struct Draft {
     operation: u8,
     pub code: u32,

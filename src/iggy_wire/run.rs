@@ -8,9 +8,10 @@
 //! small records            frames frames frames                       moved together, renumbered
 //! ```
 //!
-//! Each frame stores its offset as a delta from the start of its batch. To *renumber* frames is to
-//! rewrite those deltas, and their checksums, for a new batch. A record that has lost its first
-//! messages must be renumbered before it is sent, or the destination would lose messages.
+//! Each message frame (one message with its header) stores its offset as a delta from the start of
+//! its batch. To *renumber* frames is to rewrite those deltas, and their checksums, for a new
+//! batch. A record that has lost its first messages must be renumbered before it is sent, or the
+//! destination would lose messages.
 
 mod scan;
 
@@ -28,7 +29,7 @@ use crate::sabotage::{self, Sabotage};
 
 /// The most poll replies whose records go into one merged batch.
 pub const PARTS_MOST: usize = 16;
-/// When records are merged, those up to this length are moved next to each other. A larger one
+/// When records are merged, those up to this length are moved next to each other. A larger record
 /// stays where it is, and becomes a separate part of the vectored write.
 pub const SMALL_RECORD: usize = 64 * 1024;
 /// The most messages in a merged batch. Servers were observed to accept this many.
@@ -42,8 +43,8 @@ pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 /// from several parts: one for each reply, and one for each large record.
 #[derive(Debug)]
 pub struct Run {
-    /// The frames of the first record without its header, followed by the other records with their
-    /// headers.
+    /// The message frames of the first record without its batch header, followed by the other
+    /// records with their headers.
     bytes: BytesMut,
     front: FirstRecord,
     index: RunIndex,
@@ -54,7 +55,8 @@ pub struct Run {
     second_last: Option<LastRecord>,
 }
 
-/// Describes the first record of a run, whose header is no longer in the buffer.
+/// Describes an unsent record of a run. A run keeps one for its first record, whose batch header is
+/// no longer in the buffer, and derives those of the later records from its index.
 #[derive(Clone, Copy, Debug)]
 struct FirstRecord {
     first_offset: u64,
@@ -62,17 +64,19 @@ struct FirstRecord {
     origin_timestamp: u64,
     /// An upper bound for the timestamp deltas of the record's messages.
     max_timestamp_delta: u32,
-    /// The length of the record's frames, in bytes.
+    /// The length of the record's message frames, in bytes.
     len: usize,
-    /// The index in [`RunIndex::lanes`] at which the saved checksum state of the record's frames
-    /// begins.
+    /// The index in [`RunIndex::lanes`] at which the intermediate checksum state of this record's
+    /// messages begins. With that state, a checksum can be updated without reading the payload
+    /// again.
     lanes_at: usize,
-    /// The index of the next record in [`RunIndex::later`].
+    /// The index of the following record in [`RunIndex::later`], the list of the records after the
+    /// reply's first.
     next: usize,
 }
 
-/// The size of the first messages of a record: their number, their bytes, and their entries in
-/// [`RunIndex::lanes`].
+/// The size of the first messages of a record: their number, their bytes, and the number of their
+/// intermediate checksum states in [`RunIndex::lanes`].
 #[derive(Default)]
 struct RecordPrefix {
     count: u32,
@@ -89,16 +93,16 @@ struct LastRecord {
     /// return.
     count: u32,
     origin_timestamp: u64,
-    /// The length of its header and frames.
+    /// The length of the record's batch header and message frames, in bytes.
     len: usize,
-    /// The length of its last frame.
+    /// The length of the record's last message frame, in bytes.
     frame: usize,
 }
 
 /// The limits of one send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest batch that fits a request, in bytes of header and frames.
+    /// The largest batch that fits a request, in bytes, including its batch header.
     pub bytes: usize,
     /// The most bytes of a batch that merges several records.
     pub merged: usize,
@@ -159,8 +163,8 @@ impl FirstRecord {
         self.first_offset.saturating_add(u64::from(self.count))
     }
 
-    /// The record's own origin timestamp and that of its newest message, or `None` if the latter
-    /// overflows.
+    /// The record's origin timestamp and an upper bound for that of its newest message, or `None`
+    /// if the bound overflows.
     fn span(&self) -> Option<(u64, u64)> {
         Some((
             self.origin_timestamp,
@@ -247,7 +251,7 @@ impl Run {
         u64::try_from(self.index.size()).unwrap_or(u64::MAX)
     }
 
-    /// Iterates over the records, each with the position in the buffer at which its frames end.
+    /// Iterates over the records, each with the byte index in the buffer at which its messages end.
     fn records(&self) -> impl Iterator<Item = (FirstRecord, usize)> {
         let mut next = Some((self.front, 0_usize));
         std::iter::from_fn(move || {
@@ -295,7 +299,7 @@ impl Batch {
         self.relay.count()
     }
 
-    /// The length of the header and the frames, in bytes.
+    /// The length of the batch header and the message frames, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a batch holds at least one message")]
     pub fn len(&self) -> usize {
         self.relay.len()
@@ -334,16 +338,16 @@ fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageVie
 struct SendPlan {
     records: u32,
     count: u32,
-    /// The length of all frames, in bytes.
+    /// The total length of the selected message frames, in bytes.
     len: usize,
     /// The oldest and the newest origin timestamp, or `None` if the first record must be sent by
     /// itself.
     span: Option<(u64, u64)>,
     next_offset: u64,
-    /// The number of runs that are sent completely.
+    /// The number of queued runs (poll replies) whose records all go into this send.
     runs: usize,
-    /// If a part of the next run is sent too: the last record of that part, and the position at
-    /// which it ends.
+    /// If a part of the next run is sent too: the last record of that part, and the byte index in
+    /// the run's buffer at which that record ends.
     rest: Option<(FirstRecord, usize)>,
 }
 
@@ -369,8 +373,8 @@ impl SendPlan {
             }
             let spans = self.span.zip(record.span());
             let span = spans.map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
-            // A frame stores its timestamp as a 32-bit delta from the batch's, which limits the
-            // range of a batch.
+            // A message stores its timestamp as a 32-bit delta from the batch's timestamp, so the
+            // messages of a batch can be at most 71 minutes apart.
             let Some(span) = span.filter(|(old, new)| new.abs_diff(*old) <= u64::from(u32::MAX))
             else {
                 return false;
@@ -513,7 +517,8 @@ fn split_first_record(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u
     }
 }
 
-/// One record as a batch. Its frames are unchanged unless its first messages were removed.
+/// Makes a batch of one record. If the record's first messages were removed, the offset deltas of
+/// the others are rewritten to start at 0. Otherwise its message frames stay unchanged.
 fn renumbered_if_cut(
     record: FirstRecord,
     frames: BytesMut,
@@ -551,7 +556,7 @@ struct MergedBatch {
     records: u32,
     /// The number of messages that have been added.
     count: u32,
-    /// The length of the last frame that was added, in bytes.
+    /// The length of the last message frame that was added, in bytes.
     last: usize,
 }
 
@@ -563,7 +568,8 @@ impl MergedBatch {
         MergedBatch { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
     }
 
-    /// Adds the frames of one record unchanged. Their offset deltas must already start at 0.
+    /// Adds the message frames of one record unchanged. Their offset deltas must already start at
+    /// 0.
     fn keep(&mut self, frames: BytesMut) {
         let mut at = 0;
         while let Some(frame) = Frame::at(&frames, at) {
@@ -575,8 +581,9 @@ impl MergedBatch {
         self.parts.push_back(frames.freeze());
     }
 
-    /// Adds `record`, whose frames start `bytes`, and the records that follow it there. Their
-    /// frames are renumbered in place, and the batch headers between them are left out.
+    /// Adds all records in `bytes`, which begins with the messages of `record`. The offset deltas,
+    /// timestamp deltas and checksums of their messages are rewritten in place for the merged
+    /// batch, and the batch headers between them are left out.
     fn append_renumbered(
         &mut self,
         mut record: FirstRecord,

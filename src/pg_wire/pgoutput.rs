@@ -38,9 +38,9 @@ pub struct DecodeError {
     pub tag: char,
     /// The message's length in bytes.
     pub length: usize,
-    /// The offset at which decoding failed.
+    /// The byte offset in the message at which decoding failed.
     pub offset: usize,
-    /// What was wrong at that offset.
+    /// What was wrong with the bytes at which decoding failed.
     pub problem: PgWireError,
 }
 

@@ -137,7 +137,8 @@ pub fn terminate() -> [u8; 5] {
     *b"X\0\0\0\x04"
 }
 
-/// What a new slot does with the snapshot at its consistent point.
+/// What CREATE_REPLICATION_SLOT does with the MVCC snapshot that shows the database as of the new
+/// replication slot's start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlotSnapshot {
     /// The snapshot is discarded.
@@ -149,14 +150,15 @@ pub enum SlotSnapshot {
     Use,
 }
 
-/// The options for creating a logical slot.
+/// The options for creating a logical replication slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotOptions {
-    /// The slot is dropped when the connection ends.
+    /// Whether the replication slot is dropped when the connection ends.
     pub temporary: bool,
-    /// The slot is synchronized to standbys. The option is omitted for servers before 17.
+    /// Whether the replication slot is synchronized to standbys. The option is omitted for servers
+    /// before 17.
     pub failover: bool,
-    /// What happens to the snapshot.
+    /// Whether the MVCC snapshot at the replication slot's start is discarded, exported or used.
     pub snapshot: SlotSnapshot,
 }
 
@@ -165,8 +167,8 @@ pub fn identify_system() -> &'static str {
     "IDENTIFY_SYSTEM"
 }
 
-/// The command that creates a logical slot, in the syntax of the server's `version` (`150004` is
-/// 15.4).
+/// The command that creates a logical replication slot, in the syntax of the server's `version`
+/// (`150004` is 15.4).
 pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: u32) -> String {
     let slot = quote_identifier(slot);
     let plugin = quote_identifier(plugin);
@@ -188,19 +190,20 @@ pub fn create_slot_sql(slot: &str, plugin: &str, options: SlotOptions, version: 
     )
 }
 
-/// The command that makes a slot a failover slot, from Postgres 17 on.
+/// The command that makes the server synchronize a replication slot to its standbys. It needs
+/// Postgres 17 or later.
 pub(crate) fn enable_failover_sql(slot: &str) -> String {
     format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", quote_identifier(slot))
 }
 
-/// The command that drops a slot. With `wait`, it waits until the slot is inactive.
+/// The command that drops a replication slot. With `wait`, it waits until the slot is inactive.
 pub fn drop_slot_sql(slot: &str, wait: bool) -> String {
     let wait = if wait { " WAIT" } else { "" };
     format!("DROP_REPLICATION_SLOT {}{wait}", quote_identifier(slot))
 }
 
-/// The command that starts streaming from a logical slot. It quotes the option values; use
-/// [`publication_list`] to build a list of publications.
+/// The command that starts streaming from a logical replication slot. It quotes the option values;
+/// use [`publication_list`] to build a list of publications.
 pub fn start_replication_sql(slot: &str, at: Lsn, options: &[(&str, &str)]) -> String {
     let mut sql = format!("START_REPLICATION SLOT {} LOGICAL {at}", quote_identifier(slot));
     for (index, (name, value)) in options.iter().enumerate() {
@@ -258,7 +261,7 @@ impl Identity {
 /// The result of CREATE_REPLICATION_SLOT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotCreated {
-    /// The slot delivers every commit from this LSN on.
+    /// The replication slot delivers every commit from this LSN on.
     pub consistent_point: Lsn,
     /// Name of the exported snapshot.
     pub snapshot: Option<String>,

@@ -8,10 +8,11 @@
 //! column  the value of one column
 //! headers lsn: string, xid: uint64, commit_ts: uint64 (µs), table: string, op: string I U D T
 //! ```
-//! Field order is frozen. A column whose value is not known is left out, never written as null:
-//! an unchanged large value (named in `unchanged`), the rest of a row of which only the key is
-//! sent. Everything is appended in place; a row allocates nothing, and the part that all rows
-//! of a transaction, table and operation share is written once and copied.
+//! The order of the fields must never change. A column whose value is not known is left out, and
+//! never written as null. That applies to an unchanged TOAST value, which is named in `unchanged`,
+//! and to the other columns of an old row of which the server sent only the key. Everything is
+//! appended directly to the output buffer, and the part that all rows of a transaction, table and
+//! operation share is written once and copied.
 
 mod column;
 mod debezium;
@@ -97,19 +98,19 @@ pub enum Rendered {
         /// server's text.
         odd_values: u32,
     },
-    /// The payload would exceed the frame limit. Nothing was appended.
+    /// The payload would exceed the largest request that Iggy accepts. Nothing was appended.
     TooLarge {
         /// A lower bound on the payload's size.
         least: usize,
     },
-    /// The row has no payload, for this reason, and nothing was appended. Iggy's SDK does not
+    /// The row has no payload, for the given reason, and nothing was appended. Iggy's SDK does not
     /// accept an empty payload.
     Nothing(NoPayload),
 }
 
 impl Rendered {
-    /// Converts the result of rendering into the batch writer's terms: the number of malformed
-    /// values, or the reason why the row is left out.
+    /// Converts the result of rendering into the type that `BatchWriter` expects: the number of
+    /// malformed values, or the reason why the row is left out.
     #[inline(always)]
     pub(crate) fn into_payload(
         rendered: Result<Rendered, EnvelopeError>,
@@ -270,15 +271,15 @@ impl Envelope {
         self.headers_of_rendered(out);
     }
 
-    /// Appends the user headers of the row whose payload [`Envelope::render`] has just written,
-    /// which skips one check.
+    /// Appends the user headers of the row whose payload [`Envelope::render`] has just written.
+    /// That call has already cached the row's headers, so they are only copied.
     #[inline(always)]
     pub(crate) fn headers_of_rendered(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.shared.headers);
     }
 
-    /// Rewrites the [`SharedRowParts`] parts if this row has another transaction, table or
-    /// operation than the previous one.
+    /// Rewrites the cached payload prefix and headers ([`SharedRowParts`]) if this row has another
+    /// transaction, table or operation than the previous one.
     #[inline(always)]
     fn update_shared_parts(&mut self, row: &Row<'_, '_>) {
         let written_for = Some((row.tx, row.relation.version, row.op));
@@ -302,8 +303,9 @@ impl Envelope {
         self.finish_shared_parts(row, row.op.as_str(), row.op.letter());
     }
 
-    /// Prepares the shared parts for rows that a query has read, which have the relation and time
-    /// of `row`. Their operation is SELECT, and their headers name no transaction.
+    /// Caches the payload prefix and the headers for rows that a query has read, which have the
+    /// relation and time of `row`. Their operation is SELECT, and their headers name no
+    /// transaction.
     pub(crate) fn begin_select(&mut self, row: &Row<'_, '_>) {
         self.shared.headers.clear();
         self.finish_shared_parts(row, "SELECT", "S");
@@ -372,8 +374,9 @@ impl Envelope {
         debezium.row(out, row, strip, self.shared.is_select)
     }
 
-    /// Appends the old row. A column in `strip` is left out only if its value is unchanged, because
-    /// the destination's name carries only the new value.
+    /// Appends the old row. `strip` lists the routing columns that are omitted because the
+    /// destination's name contains their value. That name has only the new value, so a column that
+    /// has changed stays in the old row.
     #[inline(never)]
     fn write_old_data(
         &self,
@@ -431,7 +434,8 @@ impl Envelope {
     }
 
     /// Appends the columns from index `next` on as JSON members. This is the slow path, which also
-    /// handles stripped, unchanged, binary and malformed values.
+    /// handles the omitted routing columns in `strip`, unchanged TOAST values, and binary or
+    /// malformed values.
     #[inline(never)]
     fn write_any_members(
         &self,
@@ -472,7 +476,7 @@ impl Envelope {
 
     /// The fast path: appends columns as JSON members while their values are NULL or valid text.
     /// Returns how many it appended.
-    #[inline(never)] // a loop with so little to keep has it all in registers
+    #[inline(never)] // As a separate function, the loop keeps all its variables in registers.
     fn write_plain_members(
         &self,
         out: &mut Vec<u8>,
@@ -637,18 +641,19 @@ fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
     }
 }
 
-/// A row of fewer bytes than this always fits a frame as JSON, unless its table has types that
-/// expand greatly.
+/// A row of fewer bytes than this always fits an Iggy request as JSON, unless its table has types
+/// whose JSON can be far longer than the server's text.
 const LARGE: usize = 4 << 20;
-/// The corresponding size for tables with types that can expand greatly as JSON. A smaller row
-/// always fits a frame.
+/// A row of fewer bytes than this always fits an Iggy request, even if its table has types whose
+/// JSON can be far longer than the server's text.
 const LARGE_IF_EXPANDING: usize = 4 << 10;
 
 /// Computes a lower bound on a large row's payload before it is written. Control characters grow
-/// sixfold as JSON, and a payload that exceeds the frame limit must not be built.
+/// sixfold as JSON, and a payload that exceeds Iggy's request size limit must not be built.
 impl Envelope {
-    /// Returns a lower bound on the row's payload if that exceeds the frame limit. Otherwise it
-    /// reserves room in `out` for a large row, so that the buffer need not grow by doubling.
+    /// Returns a lower bound on the row's payload if that exceeds Iggy's request size limit.
+    /// Otherwise it reserves room in `out` for a large row, so that the buffer need not grow by
+    /// doubling.
     #[inline]
     fn too_large(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> Option<usize> {
         let wire = |tuple: Option<Tuple<'_>>| tuple.map_or(0, |tuple| tuple.wire().len());

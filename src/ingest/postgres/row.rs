@@ -20,7 +20,8 @@ pub struct TxHead {
 }
 
 impl TxHead {
-    /// The position once all rows up to and including `ordinal` are acked.
+    /// The position that the capture reaches when the rows of this transaction are acked up to and
+    /// including the one with the index `ordinal`.
     pub fn position_after(&self, end_lsn: Lsn, ordinal: u64, config_hash: u64) -> Position {
         let unfinished = Unfinished {
             final_lsn: self.final_lsn,
@@ -85,8 +86,8 @@ pub struct Row<'s, 'a> {
 }
 
 impl<'a> Row<'_, 'a> {
-    /// Whether a table snapshot read the row. Its `tx` then holds the watermark LSN and the time of
-    /// the snapshot's chunk.
+    /// Whether a table snapshot read the row. Its `tx` then holds the LSN and the time of the
+    /// snapshot watermark, which marks the row's chunk in the WAL.
     pub(crate) fn is_of_snapshot(&self) -> bool {
         self.ordinal & crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG != 0
     }
@@ -104,8 +105,9 @@ impl<'a> Row<'_, 'a> {
         }
     }
 
-    /// The old row's value for an unchanged TOAST column. NULL counts as unknown, because a
-    /// partition under a root with REPLICA IDENTITY FULL sends its key-only row with NULLs.
+    /// The old row's value for an unchanged TOAST column. NULL counts as unknown, because a table
+    /// partition may log only its key although its root table has REPLICA IDENTITY FULL. The server
+    /// then sends NULL for the other columns.
     pub fn unchanged_value(&self, index: usize) -> Option<Column<'a>> {
         self.old_value(index).filter(|column| *column != Column::Null)
     }
@@ -129,8 +131,8 @@ impl Columns for Row<'_, '_> {
     }
 }
 
-/// What decoding a replication message yields. A TRUNCATE or a replayed transaction yields several
-/// items.
+/// What decoding a replication message yields. A TRUNCATE yields several items, and so does the
+/// commit of a transaction whose changes were buffered until then.
 #[derive(Debug)]
 pub enum Item<'s, 'a> {
     /// A change to deliver.
@@ -146,19 +148,22 @@ pub enum Item<'s, 'a> {
     TransactionEnd {
         /// The end of the commit record, which becomes the position once all rows are acked.
         end_lsn: Lsn,
-        /// The LSN of the commit record; see [`TxHead::final_lsn`].
+        /// The LSN at which the commit record starts, or with test_decoding at which it ends.
         final_lsn: Lsn,
         /// The commit time, in microseconds since the Unix epoch.
         commit_time_us: i64,
     },
-    /// A keepalive of the server; see [`crate::ingest::postgres_cdc::confirm::Confirm::keepalive`].
+    /// A keepalive of the server. Between transactions it lets the position move forward although
+    /// no captured table has changed
+    /// ([`crate::ingest::postgres_cdc::confirm::Confirm::keepalive`]).
     Keepalive {
         /// The WAL position up to which the server has decoded.
         wal_end: Lsn,
         /// Whether the server requests a reply.
         reply_requested: bool,
     },
-    /// An operation on a spill file, which the caller must perform.
+    /// An operation that the caller must perform on a spill file, which buffers a large uncommitted
+    /// transaction on disk.
     Spill(Spill),
     /// Nothing to deliver.
     Nothing,

@@ -36,7 +36,7 @@ use crate::status::reason;
 pub(crate) struct ColumnSelector {
     rules: Arc<ColumnRules>,
     guard: Guard,
-    /// The cached selection for each relation version.
+    /// The columns that are sent, cached for each version of a table's definition.
     selections: HashMap<u32, SentColumns>,
     new: TupleBuilder,
     old: TupleBuilder,
@@ -68,7 +68,7 @@ impl ColumnSelector {
     }
 
     /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
-    /// [`ColumnSelector::guarded`] has changed.
+    /// the column information for the checkpoint ([`ColumnSelector::guarded`]) has changed.
     pub fn learn(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         self.selections.clear();
         self.guard.learn(tables, as_of, acked)
@@ -117,8 +117,8 @@ impl ColumnSelector {
         let mut relation = original.clone();
         let mut flags = is_sent.iter();
         relation.columns.retain(|_| flags.next() == Some(&true));
-        // The table still has its key; only the message lacks it. Clear the identity, so that no
-        // warning about a missing key is logged.
+        // The table still has its key; only the message lacks it. Clear the replica identity, so
+        // that no warning about a missing key is logged.
         if original.can_identify() && !relation.can_identify() {
             relation.identity = 0;
         }

@@ -2,13 +2,15 @@
 //! connection, and it does no I/O.
 //!
 //! Transactions arrive whole and in commit order. With `streaming = on`, a large one may also
-//! arrive in blocks before its commit. Those blocks wait in the [`Spool`], and are replayed at the
-//! commit. test_decoding reports the commit LSN only at the end of a transaction, so its lines are
-//! spooled too.
+//! arrive in blocks before its commit. Those blocks are *spooled*: they wait in the [`Spool`], a
+//! buffer in memory and on disk. At the commit they are *replayed*, that is, read back and decoded.
+//! test_decoding reports the commit LSN only at the end of a transaction, so its lines are spooled
+//! too.
 //!
-//! A message out of protocol order is an error. Rows get their ordinal before any filter applies,
-//! and a transaction that was already delivered yields nothing. A Relation message in a streamed
-//! block is spooled with its rows, and takes effect at the commit.
+//! A message out of protocol order is an error. Rows get their ordinal, the index in their
+//! transaction, before any filter applies, and a transaction that was already delivered yields
+//! nothing. A Relation message in a streamed block is spooled with its rows, and takes effect at
+//! the commit.
 
 mod lines;
 
@@ -34,10 +36,10 @@ pub use crate::status::slot::StreamCounters;
 /// Microseconds from the Unix epoch to 2000-01-01, from which Postgres counts.
 pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
-/// The options of a stream.
+/// The options for decoding a replication stream.
 #[derive(Clone, Debug)]
 pub struct StreamOptions {
-    /// Output plugin of the slot.
+    /// The output plugin of the replication slot.
     pub decoder: Decoder,
     /// The tables to capture.
     pub tables: Tables,
@@ -47,8 +49,9 @@ pub struct StreamOptions {
     pub snake_case_columns: bool,
     /// Whether the server sends values in binary format.
     pub binary: bool,
-    /// The hash of the settings that decide how rows are numbered; see
-    /// [`super::position::config_hash`].
+    /// The hash of the settings that decide how the rows of a transaction are numbered
+    /// ([`super::position::config_hash`]). A saved position inside a transaction is valid only with
+    /// the same hash.
     pub config_hash: u64,
     /// The table definitions that set-up read from the catalog. They are needed because
     /// test_decoding describes only the columns in a line, and pgoutput does not mark the primary
@@ -79,7 +82,8 @@ pub struct Stream {
 enum StreamPhase {
     /// The stream is between transactions.
     BetweenTransactions,
-    /// A committed transaction is arriving or being replayed.
+    /// A committed transaction is arriving, or is being read back from the buffer in which it
+    /// waited for its commit.
     Transaction(OpenTx),
     /// A streamed block of an uncommitted transaction is arriving.
     StreamedBlock { xid: u32 },
@@ -93,8 +97,9 @@ struct OpenTx {
     end_lsn: Lsn,
     /// Whether the whole transaction was already delivered.
     is_delivered: bool,
-    /// How many more rows and logical messages to treat as delivered before a restart. It is
-    /// compared with `ordinal`, and decreases for each logical message that arrives again.
+    /// The number of this transaction's rows and logical messages that were delivered before a
+    /// restart. A row whose ordinal is below it is skipped. Logical messages have no ordinal, so
+    /// each one that is skipped decreases this number instead.
     already_delivered: u64,
     /// The ordinal of the next row in the transaction, counted from 0.
     ordinal: u64,
@@ -164,16 +169,16 @@ impl Stream {
         &mut self.relations.described
     }
 
-    /// An LSN just past the commit of the transaction that is partly received. Advancing the slot
-    /// to it skips exactly that transaction.
+    /// An LSN just past the commit of the transaction that is partly received. Advancing the
+    /// replication slot to it skips exactly that transaction.
     pub(crate) fn lsn_after_open_transaction(&self) -> Option<Lsn> {
         let StreamPhase::Transaction(tx) = &self.phase else { return None };
         let is_start_of_commit = self.options.decoder == Decoder::PgOutput;
         Some(Lsn(tx.head.final_lsn.0.saturating_add(u64::from(is_start_of_commit))))
     }
 
-    /// Whether the stream is between transactions, so that a keepalive may move the position; see
-    /// [`super::confirm::Confirm::keepalive`].
+    /// Whether the stream is between transactions, which is the only time at which a keepalive may
+    /// move the position ([`super::confirm::Confirm::keepalive`]).
     pub fn is_between(&self) -> bool {
         matches!(self.phase, StreamPhase::BetweenTransactions) && !self.has_more()
     }
@@ -189,8 +194,8 @@ impl Stream {
         self.counters
     }
 
-    /// The commit time of the latest transaction, or `None` if that one is uncommitted; see
-    /// [`TxHead::commit_time_us`].
+    /// The commit time of the latest transaction in microseconds since the Unix epoch, or `None` if
+    /// that transaction is uncommitted.
     pub fn commit_time_us(&self) -> Option<i64> {
         self.commit_time_us
     }
@@ -201,15 +206,15 @@ impl Stream {
         (self.spool.in_memory(), self.spool.len())
     }
 
-    /// The bytes in memory of the transaction that is being replayed, and how many of them are not
-    /// decoded yet.
+    /// The bytes in memory of the committed transaction that is being read back from its buffer,
+    /// and how many of them are not decoded yet.
     pub fn returning(&self) -> (usize, usize) {
         self.replay.as_ref().map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
     }
 
     /// The fast path for an insert into a captured table, the most common message. For anything
     /// else it returns `None` without side effects, and the caller uses [`Stream::message`].
-    #[inline(always)] // the row is made where it is used, and moved about in no enum
+    #[inline(always)] // Inlining builds the row in the caller, so that it is not copied.
     pub fn inserted<'a>(&mut self, body: &'a [u8]) -> Option<Row<'_, 'a>> {
         let has_more = self.has_more();
         let StreamPhase::Transaction(tx) = &mut self.phase else { return None };
@@ -243,9 +248,9 @@ impl Stream {
         }
     }
 
-    /// The query that finds the rolled-back subtransactions of the transaction being replayed, if
-    /// it is needed. Pass its result to [`Stream::answer`] before calling [`Stream::more`], which
-    /// would otherwise return rolled-back rows.
+    /// The query that finds the rolled-back subtransactions of a buffered transaction that has just
+    /// committed, if that query is needed. Pass its result to [`Stream::answer`] before calling
+    /// [`Stream::more`], which would otherwise return rolled-back rows.
     pub fn question(&self) -> Option<String> {
         let StreamPhase::Transaction(tx) = &self.phase else { return None };
         self.replay.as_ref()?.question(tx.head.final_lsn)
@@ -266,8 +271,8 @@ impl Stream {
         }
     }
 
-    /// The next item of a TRUNCATE of several tables, or of a replayed transaction. Returns `None`
-    /// after the last one.
+    /// The next item of a TRUNCATE of several tables, or of a transaction that was buffered until
+    /// its commit. Returns `None` after the last one.
     pub fn more(&mut self) -> Result<Option<Item<'_, '_>>, StreamError> {
         if let Some(relation) = self.truncated.pop() {
             let number = self.next_ordinal()?;
@@ -389,8 +394,8 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// Spools a message between Stream Start and Stream Stop unchanged, to be decoded at the
-    /// commit.
+    /// Buffers a message that arrives between Stream Start and Stream Stop. It is decoded only when
+    /// its transaction commits.
     fn spool_streamed_message<'a>(
         &mut self,
         start: Lsn,
@@ -415,7 +420,7 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// Decodes a spooled pgoutput message during the replay of its transaction.
+    /// Decodes a pgoutput message that was buffered until its transaction committed.
     fn decode_replayed(&mut self, range: Range<usize>) -> Result<Item<'_, '_>, StreamError> {
         let StreamPhase::Transaction(tx) = &mut self.phase else { return Ok(Item::Nothing) };
         let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
@@ -582,12 +587,12 @@ fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, Str
 }
 
 /// The table definitions that can be matched to the stream's relations by OID. With test_decoding
-/// there are none, because its relation ids are made up by us.
+/// there are none, because its lines have no OIDs, and the relation ids are generated locally.
 fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
     if decoder == Decoder::PgOutput { facts } else { &[] }
 }
 
-/// Where in the stream an undelivered logical message lies.
+/// Where in the replication stream an undelivered logical message lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogicalPlace {
     /// The message is in this transaction, after the row with this ordinal. `u64::MAX` means before
@@ -645,15 +650,15 @@ impl Stream {
     }
 }
 
-/// The byte that marks the head of an oversized change in the spool. No other spooled message
-/// starts with it.
+/// The byte that marks the first bytes of an oversized change in the buffer of uncommitted changes.
+/// No other buffered message starts with it.
 const OVERSIZED_MARK: u8 = b'!';
 
 /// Handles changes that are too large for an Iggy message. Only their head, the first bytes, is
 /// read. It names the table and the operation, which is enough to count and filter them like any
 /// row, and to refuse those that are captured.
 ///
-/// The head of an uncommitted change waits in the spool, in the format `'!' size:4 head`.
+/// The head of an uncommitted change is buffered until its commit, in the format `'!' size:4 head`.
 impl Stream {
     /// Replaces [`Stream::message`] for a CopyData message of `size` bytes, of which only the
     /// `head` was read.
@@ -677,7 +682,8 @@ impl Stream {
         }
     }
 
-    /// Decodes the spooled head of an oversized change during the replay of its transaction.
+    /// Decodes the first bytes of an oversized change, which were buffered until its transaction
+    /// committed.
     fn replayed_head<'a>(&mut self, range: Range<usize>) -> Result<Item<'_, 'a>, StreamError> {
         let marked = self.replay.as_ref().and_then(|replay| replay.bytes().get(range));
         let marked = marked.unwrap_or_default().to_vec();

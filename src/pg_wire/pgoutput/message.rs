@@ -157,11 +157,12 @@ pub enum Message<'a> {
 /// A step of a two-phase commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prepared<'a> {
-    /// The LSN of the WAL record for this step.
+    /// The LSN of the WAL record of the prepare, commit or rollback.
     pub lsn: Lsn,
-    /// The end of the WAL record for this step.
+    /// The end of the WAL record of the prepare, commit or rollback.
     pub end_lsn: Lsn,
-    /// The time of the step; for a rollback, the time of the prepare.
+    /// The time of the prepare or commit, in microseconds since 2000-01-01. For a rollback it is
+    /// the time of the prepare.
     pub time: i64,
     /// The id of the top-level transaction.
     pub xid: u32,

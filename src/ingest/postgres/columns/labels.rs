@@ -29,7 +29,8 @@ use crate::pg_wire::pgoutput::Column;
 const KIND_RAW: u8 = 1;
 const KIND_STRING: u8 = 2;
 
-/// The header and id columns of one relation.
+/// The columns of one table that supply a message's user headers (`header_columns`) and its id
+/// (`id_column`).
 #[derive(Default)]
 pub(crate) struct ColumnLabels {
     headers: Vec<HeaderColumn>,
@@ -42,7 +43,8 @@ pub(crate) struct ColumnLabels {
 struct HeaderColumn {
     index: usize,
     key: String,
-    /// The name of the header that is sent instead if the value cannot be, and that says why.
+    /// The name of the substitute header, `tidegate_omitted_<column>`. It is sent if the column's
+    /// value is empty, too long or unknown, and its value says which.
     omitted_key: String,
     has_seen_long: Cell<bool>,
 }
@@ -128,8 +130,8 @@ impl ColumnLabels {
     }
 }
 
-/// Derives a message id from the text of a column value, as the module's header describes. The
-/// result is never 0.
+/// Derives a message id from the text of a column value, by using an integer or a UUID as a number,
+/// and hashing any other value. The result is never 0.
 pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
     let number = match type_oid {
         oid::INT2 | oid::INT4 | oid::INT8 => str::from_utf8(text)

@@ -29,8 +29,8 @@ pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
     event
 }
 
-/// Replaces the text of an error that may quote a row. If the error ended the stream, the LSN of
-/// its change is kept, because the advice for skipping the change needs it.
+/// Replaces the text of an error that may quote a row. If the error ended the replication stream,
+/// the LSN of its change is kept, because the advice for skipping the change needs it.
 fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
     let is_raised = error.routine.as_deref() == Some(RAISE);
     if !is_raised && WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
@@ -46,7 +46,8 @@ fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
     error.where_ = change.filter(|_| is_of_stream);
 }
 
-/// Removes the quoted part of a test_decoding line from a stream error.
+/// Removes the quoted test_decoding line from an error of the replication stream, because the line
+/// may contain the value of an excluded column.
 pub(crate) fn stream_error(mut error: StreamError) -> StreamError {
     if let StreamError::Line { error, .. } = &mut error {
         WITHHELD.clone_into(&mut error.seen);

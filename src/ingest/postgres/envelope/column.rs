@@ -18,8 +18,8 @@ enum ColumnContent {
     Document,
     /// The value is converted to JSON, as it would be inside an envelope.
     Value,
-    /// The type is not built in, so the value decides. For example, `citext` may hold a document,
-    /// and an enum does not.
+    /// The type is not built in, so a value is sent as it is if it is a JSON object or array, and
+    /// is otherwise converted. For example, `citext` may hold a document, and an enum does not.
     Unknown,
 }
 

@@ -57,7 +57,7 @@ impl Debezium {
     }
 
     /// Notes the WAL position of a CopyData message, and any type that it announces. Call it before
-    /// the stream decodes the message.
+    /// `Stream::message` decodes the message, so that the row's event gets this WAL position.
     pub fn observe(&mut self, body: &[u8]) {
         let Ok(Replication::Data { start, data, .. }) = replication::parse(body) else { return };
         self.change = start;
@@ -91,8 +91,8 @@ impl Debezium {
         strip: &[usize],
         is_snapshot: bool,
     ) -> u32 {
-        // Keep a stripped column in `before` if it has changed, because the destination's name
-        // carries only the new value.
+        // The routing columns in `strip` are omitted because the destination's name contains their
+        // value. That name has only the new value, so keep a changed column in `before`.
         let is_same = |at| row.old_value(at).is_none_or(|old| row.column(at) == Some(old));
         // The create event for a changed key has no `before`. Its old row only supplies unchanged
         // TOAST values.

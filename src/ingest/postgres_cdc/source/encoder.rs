@@ -33,7 +33,8 @@ use crate::statefile::guarded::GuardedTable;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 
-/// The most routes that are cached (I5). The cache is emptied when it reaches this size.
+/// The most routes that are cached, so that memory stays bounded (invariant I5). The cache is
+/// emptied when it reaches this size.
 const MAX_ROUTES: usize = 65_536;
 
 /// Routes captured rows and appends them to a batch as messages.
@@ -45,7 +46,7 @@ pub(super) struct RowEncoder {
     /// rules.
     selector: Option<Box<ColumnSelector>>,
     /// The relation version of the previous row and its route, which saves a lookup for the next
-    /// row. It stays `None` if there is a `selector`.
+    /// row. It stays `None` if the source has column rules, such as `exclude_columns`.
     current_route: Option<(u32, Arc<BoundRoute>)>,
     /// Whether UPDATE or DELETE is captured, so that tables need a replica identity.
     needs_replica_identity: bool,
@@ -60,10 +61,10 @@ pub(super) struct RowEncoder {
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
     /// the decoder reports table OIDs.
     pub new_tables: Vec<KnownTable>,
-    /// The final LSN of a transaction that an operator has abandoned. Its remaining rows are
+    /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
     /// skipped.
     pub abandoned_transaction: Option<Lsn>,
-    /// The transaction and the ordinal of the last row that was appended.
+    /// The transaction of the last row that was appended, and the row's index in that transaction.
     pub last_row: Option<(TxHead, u64)>,
     /// The number of rows that yielded no message, because their `payload_column` had no value.
     pub without_payload: u64,
@@ -139,10 +140,10 @@ impl RowEncoder {
     }
 
     /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
-    /// [`RowEncoder::guarded`] has changed.
+    /// the column information for the checkpoint ([`RowEncoder::guarded`]) has changed.
     pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
         let Some(selector) = &mut self.selector else { return false };
-        // Cached routes refer to positions among the columns that are sent, and those may have
+        // Cached routes refer to indexes among the columns that are sent, and those may have
         // changed.
         self.routes.clear();
         selector.learn(tables, as_of, acked)
@@ -164,7 +165,8 @@ impl RowEncoder {
         self.renderer.has_held_row = true;
     }
 
-    /// Whether admission has held a row for an operator since the last call.
+    /// Whether a row was held back since the last call, because its destination topic may not be
+    /// used until an operator decides.
     pub fn take_held(&mut self) -> bool {
         std::mem::take(&mut self.renderer.has_held_row)
     }
@@ -274,8 +276,8 @@ impl RowEncoder {
     ) -> Result<(), SourceError> {
         let route = &self.route_of(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
-        // Without the old routing values, the old destination is unknown. `bind` has already warned
-        // about such a replica identity.
+        // Without the old routing values, the old destination is unknown. A warning about such a
+        // replica identity was logged when the route was computed.
         let is_known = route.columns_read().all(|(index, _)| row.column(index).is_some());
         if !is_known || !batch.has_left(route, &row, update) {
             return Ok(());
@@ -310,7 +312,7 @@ impl RowEncoder {
     }
 
     /// Appends an UPDATE of the primary key as a DELETE and an INSERT, as Debezium does. The DELETE
-    /// gets the same id as that of a moved row.
+    /// needs a message id of its own, which is derived by setting the top bit of the row's ordinal.
     #[inline(never)]
     pub fn replace_key(
         &mut self,
@@ -324,7 +326,7 @@ impl RowEncoder {
     }
 
     /// Computes and caches the route for a version of a table, and warns if its replica identity is
-    /// unsuitable. `lsn` is the commit of the version's first row.
+    /// unsuitable. `lsn` is the commit LSN of the first row with this version of the table.
     #[cold]
     fn bind(
         &mut self,
@@ -446,9 +448,9 @@ impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
         (id, u64::try_from(self.row.tx.commit_time_us).unwrap_or(0))
     }
 
-    /// The position by which `exactly_once` recognizes the message. It includes the commit time,
-    /// because a server that was restored from a copy of its disk writes different commits at the
-    /// same LSNs.
+    /// The key by which `exactly_once` recognizes a message that it has already sent. It includes
+    /// the commit time, because a server that was restored from a copy of its disk writes different
+    /// commits at the same LSNs.
     #[inline(always)]
     pub fn position_with(&mut self, flag: u64) -> MessagePosition {
         let (id, time_us) = self.identity_with(flag);

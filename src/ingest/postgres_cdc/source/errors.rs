@@ -1,4 +1,4 @@
-//! Maps the errors of Postgres and of its stream to the feed's policy: retry, or stop.
+//! Maps the errors of Postgres and of its replication stream to the feed's policy: retry, or stop.
 
 use crate::ingest::postgres::columns::redact;
 use crate::ingest::postgres::errors::refused;
@@ -12,8 +12,9 @@ use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::status::reason::{self, Reason};
 
-/// A finding that advises skipping a transaction. The feed delivers the earlier transactions before
-/// it stops, because advancing the slot would skip them too.
+/// The error for a transaction that cannot be read, whose `finding` advises the operator to skip
+/// it. The feed delivers the earlier transactions before it stops, because advancing the
+/// replication slot would skip them too.
 fn unreadable_transaction(finding: &Finding) -> SourceError {
     let (reason, detail) =
         finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
@@ -25,8 +26,8 @@ fn unreadable_transaction(finding: &Finding) -> SourceError {
 #[derive(Default)]
 pub(super) struct StreamErrors {
     poison: Poison,
-    /// Whether a column's type had no binary format, so that later streams must request text
-    /// values.
+    /// Whether a column's type had no binary format, so that later replication streams must request
+    /// text values.
     pub needs_text: bool,
     /// Whether columns are excluded. Errors must then not quote a test_decoding line, which could
     /// contain their values.
@@ -54,7 +55,7 @@ impl StreamErrors {
         }
     }
 
-    /// Classifies a message of the stream that cannot be decoded or accepted.
+    /// Classifies a message of the replication stream that cannot be decoded or accepted.
     pub fn of_message(&mut self, error: &StreamError, at: Lsn, skip: SkipTarget) -> SourceError {
         let detail = match self.hides_values {
             true => redact::stream_error(error.clone()).to_string(),

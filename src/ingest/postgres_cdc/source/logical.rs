@@ -21,8 +21,9 @@ use crate::pg_wire::pgoutput::LogicalHead;
 use crate::pg_wire::replication::{self, Replication};
 use crate::status::outcomes::MessageOutcome;
 
-/// The ordinal from which a logical message's id is derived. No transaction has so many rows, so
-/// the id differs from that of every row.
+/// A message id is derived from an LSN and a row's ordinal (its index in the transaction). A
+/// logical message uses this value as its ordinal. No transaction has so many rows, so the id
+/// differs from that of every row.
 const ORDINAL: u64 = 1 << 62;
 
 struct PrefixRoute {
@@ -172,8 +173,9 @@ impl SourceMessage for EmittedMessage<'_> {
         (self.id, u64::try_from(self.time_us).unwrap_or(0))
     }
 
-    /// The position includes a hash of the content, because a server that was restored from a copy
-    /// of its disk writes different messages at the same LSNs.
+    /// The key by which `exactly_once` recognizes a message that it has already sent. It includes a
+    /// hash of the content, because a server that was restored from a copy of its disk writes
+    /// different messages at the same LSNs.
     fn position(&mut self) -> MessagePosition {
         MessagePosition::stable(self.id ^ XxHash3_128::oneshot(self.content))
     }

@@ -4,9 +4,10 @@
 //! Stopped ─▶ Dialling ─▶ SettingUp ─▶ Saving ─▶ Starting ─▶ Streaming ─▶ Draining
 //! ```
 //!
-//! This file takes the sessions from connecting to the start of the stream, and [`replication`]
-//! runs the open stream. Batches that were already sealed are still delivered after a session is
-//! lost, and the next stream continues after them.
+//! This file connects the two Postgres sessions, runs set-up (the checks of the server and the
+//! replication slot) and starts the replication stream. [`replication`] runs the open stream.
+//! Batches that were already sealed are still delivered after a session is lost, and the next
+//! stream continues after them.
 
 pub(crate) mod benchmark;
 mod encoder;
@@ -96,7 +97,8 @@ pub(crate) struct PostgresCdc {
     /// The result of the last set-up.
     setup: Option<SetupDone>,
     domains: Vec<Domain>,
-    /// The findings that the last set-up logged, so that a reconnect does not log them again.
+    /// The warnings and notes about the server that the last set-up logged, so that a reconnect
+    /// does not log them again.
     logged_findings: Vec<Finding>,
     names: NameCheck,
 }
@@ -127,7 +129,8 @@ impl PostgresCdc {
         PostgresCdc { plan, row_moves, phase, capture, setup, domains, logged_findings, names }
     }
 
-    /// Applies `on_row_moved`.
+    /// Applies the setting `on_row_moved`, which says whether an UPDATE that moves a row to another
+    /// destination or key also sends a DELETE to the old one.
     pub fn with_moves(mut self, row_moves: RowMoves) -> PostgresCdc {
         let captured = self.plan.operations;
         self.capture.encoder.deletes_moved_rows =
@@ -135,7 +138,8 @@ impl PostgresCdc {
         PostgresCdc { row_moves: Some(row_moves), ..self }
     }
 
-    /// Applies `envelope` and `message_prefixes`.
+    /// Applies the settings `envelope`, which chooses the payload format, and `message_prefixes`,
+    /// which chooses the logical messages to deliver.
     pub fn use_formats(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
         let CaptureStream { reader, encoder, .. } = &mut self.capture;
         match delivery.dialect {
@@ -251,7 +255,7 @@ impl PostgresCdc {
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }
         // If the server's WAL history has changed, the LSN of the transaction being abandoned could
-        // belong to another transaction, so cancel the command.
+        // belong to another transaction, so cancel the operator's abandon command.
         if self
             .capture
             .encoder
@@ -341,8 +345,8 @@ impl PostgresCdc {
                 session.handle_up(server);
                 if is_query {
                     capture.progress.confirm.iter_mut().for_each(Confirm::server_runs);
-                    // Query the slot at once, because whatever closed the previous session may also
-                    // close an idle one.
+                    // Query the replication slot at once. Whatever closed the previous session,
+                    // such as an idle timeout, might close this one before the next periodic query.
                     capture.sessions.monitor_now(cx.now.mono);
                 }
                 return self.dial(cx);
@@ -486,8 +490,8 @@ impl Source for PostgresCdc {
                 }
             }
             SourceEvent::Spilled(result) => {
-                // Ignore the result if the stream that requested the spill operation has ended
-                // since.
+                // Ignore the result if the replication stream that requested this operation on a
+                // spill file has already ended.
                 let result = if self.is_streaming() { result } else { Ok(Vec::new()) };
                 let replayed = self.capture.reader.handle_spilled(result.as_deref().unwrap_or(&[]));
                 result.map_err(|why| SourceError::Retry(reason::SPILL_FAILED, why))?;

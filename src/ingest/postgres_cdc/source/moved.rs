@@ -2,11 +2,12 @@
 //! key, the old one gets a DELETE.
 //!
 //! With hashed keys, the row's values decide whether there is a DELETE, and the partition count
-//! does not. A replay therefore repeats the same two messages. That matters to a consumer that
-//! drops repeated ids, which could otherwise see a new DELETE after an UPDATE that it has applied.
+//! does not. An UPDATE that is read again after a restart therefore yields the same two messages.
+//! That matters to a consumer that drops repeated ids, which could otherwise see a new DELETE after
+//! an UPDATE that it has applied.
 //!
-//! With `partition_id`, there is no DELETE if the topic is known to lack the old partition. A
-//! replay may therefore add or omit that DELETE.
+//! With `partition_id`, there is no DELETE if the topic is known to lack the old partition. Reading
+//! the UPDATE again may therefore add or omit that DELETE.
 
 use super::encoder::RowMessage;
 use crate::fanout::route::Columns;
@@ -15,8 +16,8 @@ use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::iggy_wire::build::encode_header;
 
-/// The bit that is set in the row's ordinal to derive the id of the DELETE. No transaction has so
-/// many rows, so the id differs from that of every row.
+/// The bit that is set in the row's ordinal (its index in the transaction) to derive the id of the
+/// DELETE. No transaction has so many rows, so the id differs from that of every row.
 pub(super) const ORDINAL_FLAG: u64 = 1 << 63;
 
 /// Presents the old row of an UPDATE as a DELETE, with its own id and the header `tidegate_moved`.

@@ -13,8 +13,8 @@ use crate::status::reason;
 
 #[derive(Default)]
 pub(super) struct NameCheck {
-    /// The position at which the table names were last verified. Nothing is read from the stream
-    /// while it is `None`.
+    /// The position at which the table names were last verified. Nothing is read from the
+    /// replication stream while it is `None`.
     pub checked_at: Option<Lsn>,
 }
 

@@ -1,5 +1,5 @@
-//! Tracks WAL positions from reading to committing: where each batch ends, and what the server has
-//! been told (I1).
+//! Tracks WAL positions from reading to committing: where each batch ends, and which LSN the server
+//! has been told that it may forget. That LSN never passes what is acked and saved (invariant I1).
 
 use std::collections::VecDeque;
 
@@ -21,11 +21,11 @@ struct UnackedBatch {
     transactions: u64,
 }
 
-/// How far an abandon command reaches.
+/// Which undelivered batches an operator's abandon command gives up.
 pub(super) enum Abandonable {
     /// The command covers all batches through this one, whose last transaction ends at this LSN.
     Through(BatchId, Lsn),
-    /// The command covers all batches, and also the unread rest of the transaction with this final
+    /// The command covers all batches, and also the unread rest of the transaction with this commit
     /// LSN.
     Unfinished(Lsn),
 }
@@ -33,9 +33,10 @@ pub(super) enum Abandonable {
 /// The WAL positions that a capture has read, sealed and confirmed.
 #[derive(Default)]
 pub(super) struct WalProgress {
-    /// Decides the status updates while a stream is open.
+    /// Decides when to send Postgres a standby status update, and with which LSN. It is `None`
+    /// unless a replication stream is open.
     pub confirm: Option<Confirm>,
-    /// The last flush LSN that was reported to the server on the previous stream.
+    /// The last flush LSN that was reported to the server on the previous replication stream.
     confirmed: Lsn,
     /// The end of the last complete transaction that was read.
     received: Lsn,
@@ -75,7 +76,7 @@ impl WalProgress {
         self.wal_end
     }
 
-    /// The position after the last sealed batch, from which a new stream continues.
+    /// The position after the last sealed batch, from which a new replication stream continues.
     pub fn read_until(&self) -> Position {
         self.read_until
     }
@@ -181,7 +182,8 @@ impl WalProgress {
     }
 
     /// Moves the positions forward to `to`, after a keepalive has shown that no transaction ends
-    /// before it. Sealed rows of the next transaction keep their row count.
+    /// before it. A position inside the next transaction keeps its count of that transaction's
+    /// rows.
     pub fn skip_to(&mut self, to: Lsn) {
         self.received = self.received.max(to);
         let sealed = self.sealed.iter_mut().map(|batch| &mut batch.end);

@@ -2,7 +2,8 @@
 //! the previous one have been appended.
 //!
 //! A large transaction that the server streamed before its commit waits in a spill file. At the
-//! commit it is replayed from that file, again one read at a time.
+//! commit it is *replayed*: its changes are read back from that file and decoded, again one read at
+//! a time.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const COPY_DATA: u8 = b'd';
 const AWAITS_COMMIT_LOG: &str = "the database has not answered the query for rolled-back \
     subtransactions: check that it accepts and answers ordinary connections";
 
-/// An event in the stream, other than a row, that the source has to handle.
+/// An event in the replication stream, other than a row, that the source has to handle.
 pub(super) enum StreamSignal {
     /// A transaction has ended. `has_rows` says whether the batch under construction has rows of
     /// it.
@@ -58,15 +59,15 @@ pub(super) enum StreamReadError {
     Row(SourceError),
 }
 
-/// What the source has to do next to make progress on the stream.
+/// What the source has to do next to make progress on the replication stream.
 pub(super) enum ReaderStep {
     /// There is nothing more to read now; return this value from `poll`.
     Yield(Polled),
     /// Run this query for rolled-back subtransactions on the query session, and pass its result to
     /// [`ReplicationReader::handle_commit_log`].
     Query(String),
-    /// The reader has handled one item of a replayed transaction, or one logical message. Handle
-    /// the signal, if there is one.
+    /// The reader has handled one item of a transaction that was buffered until its commit, or one
+    /// logical message. The source must handle the resulting event, if there is one.
     Replayed(Option<StreamSignal>),
     /// Pass this chunk of received messages to [`ReplicationReader::read`], and put its unread rest
     /// back into the buffer.
@@ -83,12 +84,13 @@ pub(super) struct ReplicationReader {
     pub buffer: ReadBuffer,
     /// The number of unfinished operations on spill files.
     pending_spills: u32,
-    /// The bytes that those operations write, which stay in memory until all have finished.
+    /// The bytes that the unfinished operations on spill files write, which stay in memory until
+    /// all have finished.
     pending_spill_bytes: u64,
     /// A read from a spill file that is postponed until there is memory for it.
     deferred_spill_read: Option<Spill>,
-    /// The time since which a replayed transaction has been waiting for the list of its rolled-back
-    /// subtransactions.
+    /// The time since which a buffered transaction, which has now committed, has been waiting for
+    /// the list of its rolled-back subtransactions.
     subtransaction_query_since: Option<Millis>,
 }
 
@@ -125,8 +127,8 @@ impl ReplicationReader {
         self.subtransaction_query_since = None;
     }
 
-    /// Prepares for a new stream that starts at `position`. Uncommitted transactions are dropped,
-    /// because the server sends them again.
+    /// Prepares for a new replication stream that starts at `position`. Uncommitted transactions
+    /// are dropped, because the server sends them again.
     pub fn restart(&mut self, cx: &mut SourceCtx<'_>, position: Position, setup: &SetupDone) {
         self.reset();
         let facts = setup.facts.clone();
@@ -235,8 +237,9 @@ impl ReplicationReader {
         Ok(ReaderStep::Chunk(chunk))
     }
 
-    /// Continues the replay of a spooled transaction, if there is one, because it precedes the
-    /// buffered input. Otherwise it returns the next chunk of that input.
+    /// Decides what to read next. A committed transaction whose changes were buffered in memory or
+    /// in a spill file comes first, because it precedes the bytes in the read buffer. Otherwise
+    /// this returns the next chunk of the read buffer.
     pub fn next(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -244,8 +247,9 @@ impl ReplicationReader {
         watcher: Option<&mut TableSnapshots>,
     ) -> Result<ReaderStep, StreamReadError> {
         if self.deferred_spill_read.is_some() {
-            // If a large message is partly replayed and no ack is pending, continue even without
-            // room. Only finishing the message frees its memory.
+            // If a large message is partly read back from the spill file and no ack is pending,
+            // continue even though the batch has no room. Only finishing the message frees its
+            // memory.
             let is_half_read = self.stream.returning().1 >= READ_BYTES as usize / 2;
             let must_continue = is_half_read && cx.batch.producer().in_flight() == 0;
             let is_full = cx.batch.is_blocked() || cx.batch.producer().is_window_full();
@@ -284,8 +288,8 @@ impl ReplicationReader {
         }))
     }
 
-    /// The hot loop: appends consecutive inserted rows until the batch says to yield. It returns
-    /// after handling any other message.
+    /// The hot loop: appends consecutive inserted rows until `BatchWriter::should_yield` asks it to
+    /// stop. If a message is not such an insert, it handles that message and returns.
     pub fn read(
         &mut self,
         batch: &mut BatchWriter<'_>,
@@ -335,7 +339,8 @@ impl ReplicationReader {
     }
 }
 
-/// Appends the item to the batch if it is a row. Other items are returned as a signal.
+/// Appends the item to the batch if it is a row. Other items, such as a commit or a keepalive, are
+/// returned for the source to handle.
 #[inline(never)]
 fn append_item(
     batch: &mut BatchWriter<'_>,

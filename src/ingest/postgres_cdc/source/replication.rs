@@ -31,8 +31,9 @@ use crate::pg_wire::{Lsn, ServerError};
 use crate::sabotage::{self, Sabotage};
 use crate::status::reason;
 
-/// A transaction with a held row normally ends its batch, so that it can be abandoned alone. It no
-/// longer does when this many batches are pending.
+/// A row is *held* if its destination topic may not be used until an operator decides. Its batch is
+/// normally sealed at the end of its transaction, so that the operator can abandon that transaction
+/// without later ones. This stops when this many batches are unacked.
 const MAX_SEPARATE_BATCHES: usize = 1024;
 
 /// Everything that a capture needs while its replication stream is open.
@@ -97,8 +98,8 @@ impl CaptureStream {
             match next.map_err(|error| self.fail(error))? {
                 ReaderStep::Yield(polled) => return Ok(polled),
                 ReaderStep::Query(sql) => {
-                    // If the query session is down, the slot monitor reconnects it, and the query
-                    // is sent then.
+                    // If the query session is down, the periodic check of the replication slot
+                    // reconnects it, and this query is sent then.
                     self.sessions.query.query_once(cx, CaptureQuery::CommitLog, sql);
                     return Ok(Polled::Idle);
                 }
@@ -156,8 +157,9 @@ impl CaptureStream {
                 {
                     self.finish_abandon(cx, end_lsn);
                 }
-                // End the batch after a transaction that spans batches or has a held row, so that
-                // an operator can abandon it without the transactions that follow.
+                // End the batch after a transaction that spans batches, or that has a row whose
+                // topic may not be used yet. An operator can then abandon it without the
+                // transactions that follow.
                 let is_held = self.encoder.take_held();
                 self.must_seal =
                     spans_batches || is_held && self.progress.pending() < MAX_SEPARATE_BATCHES;
@@ -204,7 +206,7 @@ impl CaptureStream {
         }
     }
 
-    /// Sends the status update that is due.
+    /// Sends Postgres a standby status update if one is due, and sets the timer for the next.
     pub fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let Some(verdict) = self.confirm().map(|confirm| confirm.tick(cx.now.mono)) else {
             return Ok(());
@@ -214,8 +216,8 @@ impl CaptureStream {
         Ok(())
     }
 
-    /// Continues the table snapshots. Whenever the slot is queried, it also queries which tables
-    /// need a snapshot.
+    /// Continues the table snapshots. Whenever the replication slot is queried, it also queries
+    /// which tables need a snapshot.
     pub fn run_snapshots(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let query = &mut self.sessions.query;
         if query.outstanding() == Some(&CaptureQuery::Slot)
@@ -234,14 +236,14 @@ impl CaptureStream {
         self.slot.mark_durable();
         let durable = self.slot.durable();
         match self.confirm().map(|confirm| confirm.durable(cx.now.mono, durable)) {
-            // A shutdown needs no action here. `handle_timeout` gets the same verdict at the end of
-            // this turn, and closes the session.
+            // If the server is shutting down, nothing is done here. `handle_timeout` gets the same
+            // decision at the end of this turn, and closes the session.
             None | Some(Verdict::CloseForShutdown { .. }) => {}
             Some(verdict) => drop(self.perform_verdict(cx, verdict)),
         }
     }
 
-    /// Sends the final status update and ends the stream.
+    /// Sends the final status update and ends the replication stream.
     pub fn close(&mut self, cx: &mut SourceCtx<'_>) {
         if self.progress.confirm.is_some() {
             let flushed = self.slot.durable();
@@ -299,8 +301,8 @@ impl CaptureStream {
 
     fn record_abandoned(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
         let first = self.slot.position().end_lsn;
-        // Only add the gap to the checkpoint, because the feed counts the loss when it answers the
-        // command.
+        // Add the gap to the checkpoint without counting it as a loss, because the feed counts the
+        // loss when it answers the operator's command.
         self.slot.add_gap(cx, first, end, "given up by the operator".into());
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
@@ -311,8 +313,8 @@ impl CaptureStream {
         self.reader.stream.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
     }
 
-    /// The state machine that decides status updates, if a stream is open. It is first told whether
-    /// a transaction is partly received.
+    /// The state machine that decides the standby status updates, if a replication stream is open.
+    /// It is first told whether a transaction is partly received.
     fn confirm(&mut self) -> Option<&mut Confirm> {
         let is_inside = !self.is_between_transactions();
         let confirm = self.progress.confirm.as_mut()?;

@@ -1,7 +1,7 @@
-//! The two sessions with Postgres, and the periodic query that monitors the slot.
+//! The two sessions with Postgres, and the periodic query that monitors the replication slot.
 //!
-//! WAL grows fastest while nobody reads it. A source that is paused or has failed therefore keeps
-//! monitoring, each time with a short-lived session.
+//! The server retains more and more WAL while nobody reads from the replication slot. A source that
+//! is paused or has failed therefore keeps monitoring, each time with a short-lived session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::time::Millis;
 
 /// The interval at which the replication slot's state is queried.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay before the next query of the slot, after the query session has ended.
+/// The delay before the next query of the replication slot, after the query session has ended.
 const MONITOR_RETRY: Duration = Duration::from_secs(2);
 /// The delay before the next attempt after a refused login. It is long because many failed logins
 /// can lock an account.
 const MONITOR_RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(900);
-/// Figures of the slot that are older than this are not shown, because they could wrongly suggest
-/// that all is well.
+/// A status of the replication slot that is older than this is not shown, because it could wrongly
+/// suggest that all is well.
 const MONITOR_STALE: Duration = Duration::from_secs(60);
 
 /// The purpose of a query, which decides who handles its result.
@@ -38,8 +38,8 @@ pub(super) enum CaptureQuery {
     Shape,
     /// Lists the tables that need a snapshot.
     Tables,
-    /// Commits the watermark of the snapshot chunk with this number: a logical message that marks
-    /// the point in the stream at which the chunk may be sent.
+    /// Writes the snapshot watermark of the chunk with this number. That is a logical message,
+    /// which marks the point in the replication stream at which the chunk may be sent.
     Watermark(u32),
 }
 
@@ -55,7 +55,7 @@ pub(super) struct CaptureSessions {
     slot: Option<(Watch, Millis)>,
     headroom: Headroom,
     monitor_at: Millis,
-    /// When the last query of the slot was sent.
+    /// When the last query of the replication slot was sent.
     slot_queried_at: Millis,
     /// When the latest query that returned the end of the WAL was sent. The lag is known as of that
     /// time.
@@ -127,8 +127,8 @@ impl CaptureSessions {
         cx.request(Action::Wake(self.monitor_at));
     }
 
-    /// Stores the result of a query of the slot, and warns when its `wal_status` shows that the
-    /// server may remove needed WAL.
+    /// Stores the result of a query of the replication slot, and warns when its `wal_status` shows
+    /// that the server may remove needed WAL.
     pub fn handle_slot(&mut self, cx: &mut SourceCtx<'_>, slot: Option<Watch>) {
         if let Some(slot) = &slot
             && self.slot.as_ref().is_none_or(|(before, _)| before.wal_status != slot.wal_status)
@@ -146,7 +146,8 @@ impl CaptureSessions {
         }
     }
 
-    /// Handles the failure of the session with which a paused or failed source monitors its slot.
+    /// Handles the failure of the session with which a paused or failed source monitors its
+    /// replication slot.
     pub fn handle_monitor_error(&mut self, cx: &mut SourceCtx<'_>, cause: &PgConnError) {
         if matches!(cause, PgConnError::Login { .. }) && cause.is_final() {
             cx.warn(format!("the slot cannot be monitored at the moment: {cause}"));
@@ -154,12 +155,13 @@ impl CaptureSessions {
         }
     }
 
-    /// The estimated time until the server may invalidate the slot.
+    /// The estimated time until the server may invalidate the replication slot.
     pub fn headroom(&self, now: Millis) -> Option<Duration> {
         self.headroom.estimate(&self.slot(now)?)
     }
 
-    /// The result of the latest query of the slot, unless it is older than [`MONITOR_STALE`].
+    /// The result of the latest query of the replication slot, unless it is older than
+    /// [`MONITOR_STALE`].
     pub fn slot(&self, now: Millis) -> Option<Watch> {
         self.slot.clone().filter(|(_, at)| now <= *at + MONITOR_STALE).map(|(slot, _)| slot)
     }

@@ -1,7 +1,7 @@
 //! The saved state of the replication slot: its acked position, its WAL history and its tables.
 //!
-//! Set-up reconciles this state with the server after every connect. Tables that are renamed or
-//! leave the publication follow the rules of [`lineage`].
+//! Set-up reconciles this state with the server after every connect. A table that is renamed or
+//! leaves the publication must not lose changes unnoticed, and [`lineage`] has the rules for that.
 
 use std::sync::Arc;
 
@@ -43,20 +43,21 @@ pub(super) struct SavedSlot {
     has_renamed_schema: bool,
     /// Whether the previous catalog query found the publication empty.
     was_empty: bool,
-    /// Whether `entry` has a position, either from the state file or from set-up.
+    /// Whether the saved state has a position, either from the state file or from set-up.
     has_position: bool,
     /// Whether the operator has accepted missing changes with `--accept-gap`. It applies to the
     /// first set-up only.
     accept_gap: bool,
-    /// Whether the slot was taken over from Iggy's connector. It must then exist even though there
-    /// is no saved position.
+    /// Whether the replication slot was taken over from Iggy's connector. It must then exist even
+    /// though there is no saved position.
     pub is_imported: bool,
-    /// Whether `failover = true`, so that the slot is synchronized to standbys.
+    /// Whether `failover = true`, so that the replication slot is synchronized to standbys.
     pub is_failover: bool,
-    /// The lease of the group of daemons that shares this capture, if there is one.
+    /// The duration of the etcd lease of the group of daemons that shares this capture, if there is
+    /// one.
     pub lease: Option<std::time::Duration>,
-    /// Set while the server delays the stream until a standby has received the WAL. The finding
-    /// names that standby.
+    /// Set while the server delays the replication stream until a standby has received the WAL. The
+    /// finding names that standby.
     pub awaited_standby: Option<Finding>,
     /// The end LSN in the latest checkpoint, which may not be on disk yet.
     checkpoint_lsn: Lsn,
@@ -173,8 +174,8 @@ impl SavedSlot {
         }
     }
 
-    /// Whether the stream continues without a break: on the same server, without a gap, and at
-    /// `from`, which was the acked position when this set-up began.
+    /// Whether the replication stream continues without a break: on the same server, without a gap,
+    /// and at `from`, which was the acked position when this set-up began.
     pub fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
         self.entry.system_id == done.system_id && done.start_at == from && done.gap.is_none()
     }
@@ -186,7 +187,7 @@ impl SavedSlot {
     }
 
     /// Adopts the result of a set-up. `from` is the acked position when set-up began; acks may have
-    /// moved it since. Returns whether the entry must be saved before anything is read.
+    /// moved it since. Returns whether the state must be saved before anything is read.
     pub fn reconcile(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -238,8 +239,8 @@ impl SavedSlot {
     }
 
     /// Records a gap that the operator has accepted. A recreated publication is noticed twice,
-    /// first by its changed members and then by a failing stream, so overlapping gaps are merged
-    /// into one.
+    /// first because its tables have changed and then because the replication stream fails, so
+    /// overlapping gaps are merged into one.
     fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
         let is_same = |saved: &mut LsnGap| is_publication_gap(saved) && saved.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
@@ -252,8 +253,8 @@ impl SavedSlot {
     }
 
     /// Stops tracking the tables that have left the publication, if the operator accepts their
-    /// loss. It forgets all members if the publication was replaced or the slot is new. Returns
-    /// whether a gap was recorded.
+    /// loss. It forgets all of the publication's tables if the publication was replaced or the
+    /// replication slot is new. Returns whether a gap was recorded.
     fn release_members(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let is_replaced =
             self.entry.publication != self.plan.publication || self.uses_test_decoding();
@@ -301,8 +302,8 @@ impl SavedSlot {
         if let Some((first, last, why)) = changes.gap {
             self.record_gap(cx, first, last, why);
         }
-        // Forget dropped tables only when the stream has passed the point of set-up, because their
-        // earlier changes may still arrive.
+        // Forget dropped tables only when the acked position has reached the end that the WAL had
+        // at set-up, because their earlier changes may still arrive.
         if position >= self.setup_wal_end {
             lineage::forget_dropped(&mut self.entry.tables, &self.plan.tables, &inventory);
         }
@@ -348,7 +349,7 @@ impl SavedSlot {
         let empty = reason::PUBLICATION_EMPTY;
         let is_empty = review.finding.as_ref().is_some_and(|finding| finding.code == empty.code);
         // Report an empty publication only at the second query in a row, because the last rows of
-        // dropped tables may still be in the stream.
+        // dropped tables may still be in the replication stream.
         let is_early = !std::mem::replace(&mut self.was_empty, is_empty) && *tables != Tables::All;
         let (reason, detail) = match of_schemas.or(review.finding.filter(|_| !is_early)) {
             Some(finding) if finding.code == empty.code => finding.condition(empty),
@@ -365,7 +366,8 @@ impl SavedSlot {
         Ok(())
     }
 
-    /// Updates the status when the server starts or stops delaying the stream for a standby.
+    /// Updates the status when the server starts or stops delaying the replication stream for a
+    /// standby.
     pub fn review_standbys(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
         if self.awaited_standby != awaited {
             self.awaited_standby = awaited;
@@ -465,8 +467,8 @@ impl SavedSlot {
         self.entry.routed = tables.collect();
     }
 
-    /// Moves `tables` into the saved list of known tables. They are tables that had rows, or that
-    /// have taken a configured name.
+    /// Moves `tables` into the saved list of known tables. A table becomes known when its first row
+    /// arrives, or when it is created or renamed with a name that the configuration lists.
     pub fn add_tables(&mut self, tables: &mut Vec<KnownTable>) {
         for table in tables.drain(..) {
             lineage::meet(&mut self.entry.tables, &self.plan.tables, table);
@@ -509,7 +511,8 @@ impl SavedSlot {
     }
 
     /// Whether the loss of a renamed table is accepted, either by `--accept-gap` or by its removal
-    /// from the configuration. In the first case it marks the table as released.
+    /// from the configuration. In the first case it marks the table as `Released`, so that its
+    /// rename no longer stops the source.
     fn release(&mut self, was: &KnownTable) -> bool {
         match self.entry.tables.iter_mut().find(|table| *table == was) {
             Some(table) if self.accept_gap => {
@@ -545,8 +548,9 @@ impl SavedSlot {
         }
     }
 
-    /// Marks a table as disputed, because it was renamed to a name that `tables` does not include.
-    /// Returns the reason and the advice with which the source stops.
+    /// Marks a table as `Disputed`: it was renamed to a name that the setting `tables` does not
+    /// include, so an operator must decide whether it is still captured. Returns the reason and the
+    /// advice with which the source stops.
     pub fn mark_disputed(&mut self, oid: u32, now: &TableName, seen: &str) -> (Reason, String) {
         for table in &mut self.entry.tables {
             if table.oid == oid && table.custody == CaptureStatus::Captured {
@@ -580,8 +584,9 @@ impl SavedSlot {
         Ok(holders)
     }
 
-    /// Stops the source if a disputed table has been dropped, because test_decoding's lines for it
-    /// may still arrive. If a schema was renamed, it runs set-up again, which refuses that.
+    /// Stops the source if a table was renamed to a name that is not configured and was then
+    /// dropped, because test_decoding's lines for it may still arrive. If a configured schema was
+    /// renamed, it returns an error that runs set-up again, and set-up then refuses to continue.
     pub fn check_dropped(&self) -> Result<(), SourceError> {
         if self.has_renamed_schema {
             let detail = "a schema in `tables` was renamed; the capture queries the catalog again"

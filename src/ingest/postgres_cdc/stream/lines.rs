@@ -1,4 +1,4 @@
-//! Handles test_decoding lines. A transaction's lines are spooled until its COMMIT line gives the
+//! Handles test_decoding lines. A transaction's lines are buffered until its COMMIT line gives the
 //! commit LSN.
 
 use super::{Item, RowFilter, Stream, StreamError, StreamPhase, TxHead};
@@ -16,7 +16,7 @@ impl Stream {
     ) -> Result<Item<'_, 'a>, StreamError> {
         let line = |error| StreamError::Line { start, error };
         match (self.phase, data.first()) {
-            // Spool a change without parsing it. It is parsed once, when the transaction commits.
+            // Buffer a change without parsing it. It is parsed once, when the transaction commits.
             (StreamPhase::Lines { xid }, Some(b't')) => {
                 let append = self.spool.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
@@ -55,7 +55,7 @@ impl Stream {
         Ok(Item::Nothing)
     }
 
-    /// Parses a spooled line during the replay of its transaction.
+    /// Parses a test_decoding line that was buffered until its transaction committed.
     pub(super) fn replayed_line(
         &mut self,
         range: std::ops::Range<usize>,
