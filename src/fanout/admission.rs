@@ -70,8 +70,9 @@ pub enum Disposition {
     DeadLetter,
 }
 
-/// The policy for a refused message. An outage or a full table never drops rows, unless the
-/// operator has set the policy explicitly.
+/// Returns the policy for a message that is refused for `reason`. If the reason is an open circuit
+/// breaker or a full destination table, the message is held, unless the operator has set the policy
+/// explicitly.
 pub fn disposition(plan: &AdmissionPlan, reason: Reason) -> Disposition {
     let is_transient = matches!(reason, Reason::CircuitOpen | Reason::Cap);
     match plan.on_failure {

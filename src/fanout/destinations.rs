@@ -83,13 +83,14 @@ pub struct Destination {
     pub counters: DestinationCounters,
     /// The text of the latest error, for status.
     pub last_error: Option<Arc<str>>,
-    /// Descriptions of the rows that are held for an operator: the first such row of each batch,
-    /// with the batch number.
+    /// Descriptions of the rows that cannot be delivered and are held until an operator acts. It
+    /// has the first such row of each batch, with the batch number.
     pub kept: VecDeque<(u64, Arc<str>)>,
     /// The topic's creation time at the last lookup. If it changes, the topic was deleted and
     /// created again.
     pub created_at: Option<u64>,
-    /// Whether the plan requires durable acks and this topic does not give them.
+    /// Whether the topic is refused because it acks messages before they are on disk, which
+    /// `require_durable` forbids.
     pub is_volatile: bool,
     /// The round-robin counter that selects the partition for messages without a key.
     pub turn: u32,
@@ -160,7 +161,8 @@ pub struct Destinations {
     shared_refused: Option<DestId>,
     nowhere: Option<DestId>,
     unreadable: Option<DestId>,
-    /// The default destination, while it has had no message and so does not count toward the limit.
+    /// The default destination, while it has had no message and so does not count toward
+    /// `max_destinations`.
     unused_default: Option<DestId>,
 }
 
@@ -212,13 +214,13 @@ impl Destinations {
         Some(self.insert(Standing::Live, stream.as_bytes(), topic.as_bytes()))
     }
 
-    /// Exempts an admitted entry from the limit, until [`Destinations::mark_used`] is called for
-    /// it.
+    /// Exempts the default destination from `max_destinations` until its first message, when
+    /// [`Destinations::mark_used`] is called for it.
     pub(super) fn mark_unused(&mut self, id: DestId) {
         self.unused_default = Some(id);
     }
 
-    /// Records that a message goes to this entry, which then counts toward the limit.
+    /// Records that a message goes to this entry, which then counts toward `max_destinations`.
     pub(super) fn mark_used(&mut self, id: DestId) {
         self.unused_default.take_if(|unused_default| *unused_default == id);
     }

@@ -1,5 +1,6 @@
 //! Builds the open batch of a routed feed. Rows are written directly into the records that will be
-//! sent, one record (a *group*) for each destination and partition. This module does no I/O.
+//! sent. The messages of a batch that go to one destination partition are a *message group*, and
+//! share a record. This module does no I/O.
 //!
 //! A record is closed early, and a new one is started, if it would exceed the size of a frame, or
 //! if its origin timestamps would span more than 71 minutes, the range of a 32-bit delta in
@@ -31,20 +32,21 @@ pub struct Group {
     pub dest: DestId,
     /// The partition that the messages go to.
     pub target: Target,
-    /// The messages, or a blocker that stands for one.
+    /// The messages, or a marker that stands for one message that cannot be sent.
     pub content: Content,
 }
 
-/// Which partition a group is for.
+/// Which partition a message group is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// All messages go to the partition with this id.
     Partition(u32),
-    /// A request for each message, resolved once the topic's partitions are known.
+    /// The topic's partition count is not known yet. This is the partition that each message asks
+    /// for, which is resolved once the count is known.
     Later(Vec<PartitionRequest>),
 }
 
-/// What a group holds.
+/// What a message group holds.
 #[derive(Debug)]
 pub enum Content {
     /// The messages, as the Iggy record that will be sent.
@@ -84,25 +86,26 @@ struct OpenRecord {
 /// What is remembered of a destination's last record, to find or allocate its next one quickly.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecordHint {
-    /// The record's index in `Groups::open`. Checking it is faster than the hash map, and usually
-    /// succeeds because rows alternate among a few destinations.
+    /// The record's index in `Groups::open_records`. Checking it is faster than the hash map, and
+    /// usually succeeds because rows alternate among a few destinations.
     at: usize,
     /// The record's size in bytes, which predicts the size of the next one.
     bytes: usize,
 }
 
-/// The groups of the batch that is being filled.
+/// The message groups of the batch that is being filled.
 #[derive(Debug)]
 pub struct Groups {
     open: Vec<OpenRecord>,
     index: HashMap<(DestId, PartitionChoice), usize>,
-    /// The hint of each destination, indexed by [`DestId::index`].
+    /// The index and size of each destination's last record, indexed by [`DestId::index`].
     hints: Vec<RecordHint>,
-    /// The bytes that were allocated in advance for this batch's records, according to the hints.
+    /// The bytes that were allocated in advance for this batch's records, according to the size of
+    /// each destination's last record.
     preallocated_bytes: usize,
-    /// The index in `open` of the record that took the last message.
+    /// The index in `open_records` of the record that took the last message.
     current: usize,
-    /// The groups that were closed before the end of the batch, in order.
+    /// The message groups that were closed before the end of the batch, in order.
     closed: Vec<Group>,
     bytes: usize,
     messages: u64,
@@ -151,8 +154,9 @@ impl Groups {
             _ => self.switch_to_record(dest, choice_of(choice)),
         }
         let mut open = &mut self.open[self.current];
-        // In ordered mode, a row with another partition request needs a new group. The group is
-        // split by partition later, which would reorder its rows.
+        // When rows must keep their order across destinations, a row that asks for another
+        // partition than the previous row starts a new record. A shared record would be split by
+        // partition later, which would reorder its rows.
         let needs_new_group =
             |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
         let is_later = matches!(choice, KeyChoice::Later(_));
@@ -182,7 +186,8 @@ impl Groups {
         open
     }
 
-    /// Adds a blocker in place of a message that cannot be sent.
+    /// Adds a marker in place of a message that cannot be sent. Later messages of the same
+    /// partition wait behind the marker, so that they stay in order.
     pub fn stone(&mut self, dest: DestId, choice: KeyChoice, reason: Reason) {
         let partition_choice = choice_of(choice);
         self.switch_to_record(dest, partition_choice);
@@ -240,8 +245,8 @@ impl Groups {
         self.bytes >= self.max_batch_bytes
     }
 
-    /// Closes the batch and begins the next. Returns its groups, with those of each destination
-    /// partition in the order of their rows.
+    /// Closes the batch and begins the next. Returns its message groups, with those of each
+    /// destination partition in the order of their rows.
     pub fn close(&mut self) -> Vec<Group> {
         let mut groups = std::mem::take(&mut self.closed);
         groups.reserve(self.open.len());

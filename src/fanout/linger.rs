@@ -14,8 +14,9 @@ pub const LINGER: Duration = Duration::from_millis(4);
 /// The longest time that a batch stays open at a high row rate. It is longer than [`LINGER`]
 /// because each batch costs one send per destination and one save.
 pub const LINGER_THICK: Duration = Duration::from_millis(10);
-/// The longest time that a batch stays open if it would fill the send window. A full window stops
-/// reading, so on a long round trip a batch of a few rows would take the place of a full one.
+/// The longest time that a batch stays open if sending it would reach the limit of batches in
+/// flight. The source stops reading at that limit, so on a long round trip the last batch should be
+/// a full one, and not one of a few rows.
 pub const LINGER_LAST: Duration = Duration::from_secs(1);
 /// The rate, in bytes of records per millisecond, from which the row rate counts as high.
 pub const THICK: usize = 8 * 1024;
@@ -26,18 +27,20 @@ pub const FOLLOWS: Duration = Duration::from_millis(4);
 /// The state of the batch under construction.
 #[derive(Clone, Copy, Debug)]
 pub struct Open {
-    /// Whether the batch has rows. Without any, it only moves the position.
+    /// Whether the batch has rows. A batch without rows only advances the source's position.
     pub has_messages: bool,
     /// Whether sends of earlier batches are outstanding.
     pub is_busy: bool,
     /// Whether sending this batch reaches the limit of batches in flight.
     pub is_last: bool,
-    /// Extra linger time that a lagging source asks for, so that its next reads join this batch.
+    /// The extra time for which a source with a backlog wants the batch to stay open, so that the
+    /// rows of its next reads join this batch.
     pub patience: Duration,
 }
 
 impl Open {
-    /// The state while `in_flight` of at most `most` batches are outstanding.
+    /// Creates the state of an open batch, while `in_flight` earlier batches are being sent and
+    /// `most` is the limit of batches in flight.
     pub fn new(has_messages: bool, in_flight: usize, most: usize) -> Open {
         let is_busy = in_flight > 0;
         let is_last = has_messages && is_busy && in_flight + 1 >= most;
@@ -51,7 +54,8 @@ pub struct Linger {
     /// When the current batch was opened.
     opened_at: Option<Millis>,
     closed_at: Millis,
-    /// Whether the last batch was filled at the high rate.
+    /// Whether the last batch was filled fast enough for the row rate to count as high, so that the
+    /// next batch stays open longer.
     is_high_rate: bool,
 }
 

@@ -1,11 +1,12 @@
 //! Maps a row's key to a partition as the server would: XXH32 with seed 0 of the key's bytes,
 //! modulo the topic's number of partitions. Partitioning in the client lets rows with different
-//! keys share a request, and lets it control the order within a partition.
+//! keys share a request, and lets it control the order within a partition. The key's encoding
+//! (`KeyEncoding`) says how the text of a key column is used:
 //!
 //! ```text
-//! bytes         the text of the value
-//! key_u32       4 bytes, little-endian
-//! identity      one column: its text; several: each as length:4 text, NULL as ff ff ff ff
+//! bytes         the text itself is hashed
+//! key_u32       the text is a decimal number, whose 4 little-endian bytes are hashed
+//! partition_id  the text is the partition's number, and nothing is hashed
 //! ```
 //!
 //! A row may have no key, because the value is NULL or missing or no key column is configured. That
@@ -32,7 +33,8 @@ pub enum PartitionRequest {
     Balanced,
     /// The partition that this hash maps to.
     Hash(u32),
-    /// The partition with this number; [`NOWHERE`] if the value is not a partition number.
+    /// The partition with this number. It is [`NOWHERE`], which no topic has, if the key column's
+    /// value is not a valid partition number.
     Id(u32),
 }
 
@@ -70,6 +72,9 @@ pub fn wish(encoding: KeyEncoding, text: &[u8]) -> PartitionRequest {
 }
 
 /// Converts the texts of a row's key columns into a partition request. `None` stands for NULL.
+///
+/// A single column is hashed as its text. Of several columns, each contributes its length in 4
+/// little-endian bytes and then its text, and a NULL contributes the bytes `ff ff ff ff`.
 pub fn identity<'a>(
     columns: usize,
     mut texts: impl Iterator<Item = Option<&'a [u8]>>,

@@ -19,7 +19,7 @@ use crate::config::{
     AdmissionPlan, DeliveryPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan,
 };
 
-/// A row's columns as text, by position.
+/// Gives routing the text of a row's columns, by column index.
 pub trait Columns {
     /// The text of a column; `None` for NULL and for a value the row does not carry.
     fn text(&self, index: usize) -> Option<&[u8]>;
@@ -30,8 +30,8 @@ pub trait Columns {
     }
 }
 
-/// The routing rules as they apply to one version of a table, with column names resolved to
-/// positions.
+/// The routing rules as they apply to one version of a table, with column names resolved to column
+/// indexes.
 #[derive(Clone, Debug)]
 pub struct BoundRoute {
     rule: DestinationRule,
@@ -44,20 +44,21 @@ pub struct BoundRoute {
 }
 
 impl BoundRoute {
-    /// The positions of the routing columns that `strip` removes from the payload, in ascending
+    /// The indexes of the routing columns that `strip` removes from the payload, in ascending
     /// order. They are removed only if the row has a value in each and goes to the destination that
     /// they name.
     pub fn stripped(&self) -> &[usize] {
         &self.stripped
     }
 
-    /// Those of the [`BoundRoute::stripped`] columns that have a value in this row.
+    /// The routing columns that `strip` removes from this row's payload: those of
+    /// [`BoundRoute::stripped`] that have a value in the row.
     #[inline]
     pub(super) fn stripped_of(&self, row: &Named<impl Columns>) -> Stripped {
         if self.stripped.is_empty() { Stripped::default() } else { self.columns.carried(row) }
     }
 
-    /// The position and name of each column that decides where a row goes.
+    /// The index and name of each column that decides where a row goes.
     pub(crate) fn columns_read(&self) -> impl Iterator<Item = (usize, &str)> {
         self.columns.all()
     }
@@ -105,7 +106,8 @@ impl BoundRoute {
         }
     }
 
-    /// Adds the partition key in column 0, if the source gives every message a key.
+    /// Makes the route read the partition key from column 0, if the source itself gives every
+    /// message a key. Such a source presents the key as that column.
     fn with_source_key(self, plan: &DeliveryPlan) -> BoundRoute {
         let key = PartitionKeyRule::Column { index: 0, encoding: KeyEncoding::KeyU32 };
         if plan.is_keyed { BoundRoute { key, ..self } } else { self }
@@ -128,7 +130,7 @@ impl BoundRoute {
         }
     }
 
-    /// The positions of the columns that routing reads. Their values must be in text format.
+    /// The indexes of the columns that routing reads. Their values must be in text format.
     pub fn reads(&self) -> impl Iterator<Item = usize> {
         self.columns_read().map(|(index, _)| index)
     }
@@ -139,7 +141,7 @@ impl BoundRoute {
 enum DestinationRule {
     /// Every row has the same destination.
     Fixed(AdmissionVerdict),
-    /// The row's columns at these positions name the stream and the topic. A missing one is taken
+    /// The row's columns at these indexes name the stream and the topic. A missing one is taken
     /// from the default destination.
     Columns { stream: Option<usize>, topic: Option<usize> },
     /// The transforms run first. The boxed route applies unless they choose another.
@@ -648,7 +650,7 @@ enum PartitionKeyRule {
 }
 
 impl PartitionKeyRule {
-    /// The positions of the row's columns that make up the key.
+    /// The indexes of the row's columns that make up the key.
     fn indexes(&self) -> &[usize] {
         match self {
             PartitionKeyRule::None => &[],

@@ -57,7 +57,7 @@ pub(crate) trait SourceMessage: Columns {
         None
     }
 
-    /// Appends the payload without the columns at the `stripped` positions.
+    /// Appends the payload without the columns at the `stripped` indexes.
     fn write_payload(
         &mut self,
         out: &mut Vec<u8>,
@@ -82,7 +82,8 @@ pub(crate) trait SourceMessage: Columns {
     /// Identifies the message in words, for logs and status.
     fn describe(&self) -> String;
 
-    /// Names the message by `key` and not by its own key, from which a transform removes a column.
+    /// Identifies the message in words, showing `key` in place of its own key. It is used when a
+    /// transform removes a key column, whose value must then not appear in logs.
     fn describe_with_key(&self, key: &str) -> String {
         format!("a row, key {key}")
     }
@@ -106,7 +107,7 @@ struct MessagePlacement {
 }
 
 impl MessagePlacement {
-    /// The place of a message that is not a dead letter.
+    /// The placement of an ordinary message, which is not a dead letter.
     fn at(dest: DestId, choice: KeyChoice) -> MessagePlacement {
         MessagePlacement { dest, choice, dead_letter: None }
     }
@@ -132,8 +133,8 @@ impl<'a> BatchWriter<'a> {
         self.producer.is_full() || self.producer.open_bytes() >= self.yield_at
     }
 
-    /// Whether so much is pending that the source must not start on new input. The next ack gives
-    /// the source another turn.
+    /// Whether so many messages await their acks that the source must not start on new input. The
+    /// next ack gives the source another turn.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }

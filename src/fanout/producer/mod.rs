@@ -111,7 +111,8 @@ impl Producer {
         lookups.is_warm(&mut cx)
     }
 
-    /// Computes the route for one version of a table; see [`Router::bind`].
+    /// Computes the route for the rows of one version of a table. `columns` has each column's name
+    /// and whether it is part of the key.
     pub fn bind(
         &mut self,
         schema: &str,
@@ -121,7 +122,8 @@ impl Producer {
         self.router.bind(&mut self.destinations, schema, name, columns)
     }
 
-    /// The routing columns of each table, which the source saves with its position.
+    /// For each table, the names of the columns that choose its rows' stream, topic or partition.
+    /// The source saves them with its position, to notice if one disappears.
     pub fn routed(&self) -> impl Iterator<Item = (&(String, String), Vec<String>)> {
         self.router.routed()
     }
@@ -131,7 +133,8 @@ impl Producer {
         self.router.remember(tables);
     }
 
-    /// Forgets the routing columns of a schema's tables; see [`Router::forget`].
+    /// Forgets which routing columns the tables of this schema have had, so that it is no error if
+    /// a table lacks one later.
     pub(crate) fn forget(&mut self, schema: &str) {
         self.router.forget(schema);
     }
@@ -141,14 +144,16 @@ impl Producer {
         self.router.route(&mut self.destinations, bound, row)
     }
 
-    /// The fast path of [`Producer::route`]; see [`Router::settled`].
+    /// The fast path of [`Producer::route`]. It returns the row's destination and partition if the
+    /// destination is admitted, looked up and healthy. On `None`, the caller must use `route`.
     #[inline(always)]
     pub fn settled(&self, bound: &BoundRoute, row: &impl Columns) -> Option<(DestId, u32)> {
         self.router.settled(&self.destinations, bound, row)
     }
 
-    /// The destination for a message that is too large for the `route` transform; see
-    /// [`Router::unreadable`].
+    /// The destination for a message that is too large for the `route` transform to read: the
+    /// default destination, or else the placeholder for messages without one. Returns `None` if the
+    /// source has no such transform.
     pub(super) fn unreadable(&mut self) -> Option<DestId> {
         self.router.unreadable(&mut self.destinations)
     }
@@ -177,7 +182,8 @@ impl Producer {
         let most_record = self.destinations.at(dest).most_record;
         self.router.reject(Reason::TooLarge);
         let entry = self.destinations.at_mut(dest);
-        // Status names the first held row, so keep the error that describes that row.
+        // Status shows the first row that is held for this destination together with the latest
+        // error. If a row is held already, keep the error that belongs to it.
         if entry.kept.is_empty() {
             entry.set_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
         }
@@ -218,8 +224,8 @@ impl Producer {
         self.groups.is_full()
     }
 
-    /// Closes the open batch, which may be empty, and queues its groups. Returns its number,
-    /// counted from 0.
+    /// Closes the open batch, which may be empty, and queues its message groups. Returns its
+    /// number, counted from 0.
     pub fn close(&mut self, now: Millis) -> u64 {
         let groups = self.groups.close();
         let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
@@ -244,7 +250,8 @@ impl Producer {
         self.lookups.refresh.handle_timeout(now, &self.destinations);
     }
 
-    /// Handles an outage of the destination cluster; see [`PartitionQueues::handle_outage`].
+    /// Handles an outage of the destination cluster. The outage explains the lost connections, so
+    /// they no longer count as evidence that the sends were too large.
     pub(crate) fn handle_outage(&mut self) {
         self.queues.handle_outage();
     }
@@ -261,13 +268,14 @@ impl Producer {
         self.lookups.refresh.checked_queue()
     }
 
-    /// Describes the limit on the size of sends that the destination has forced, for status.
+    /// Describes, for status, the reduced size limit of sends, if the destination has closed
+    /// connections on larger ones.
     pub(crate) fn send_limit(&self, now: Millis) -> Option<String> {
         self.queues.send_limit().detail(now)
     }
 
-    /// Describes a message on which the destination closes the connection; see
-    /// [`PartitionQueues::refused_message`].
+    /// Describes, for status, a message that cannot be delivered because the destination closes the
+    /// connection whenever it is sent.
     pub(crate) fn refused_message(&self) -> Option<String> {
         self.queues.refused_message(&self.destinations)
     }
@@ -426,8 +434,8 @@ impl Producer {
     }
 
     /// Whether some healthy destination has nothing to send, so that new rows could still be
-    /// delivered. It is false while rows wait in ordered mode, because no new row could overtake
-    /// them.
+    /// delivered. With `max_concurrent_destinations = 1` it is false while any row waits, because
+    /// no new row could overtake that one.
     pub fn has_idle(&self) -> bool {
         if self.queues.is_ordered() && !self.queues.is_empty() {
             return false;
@@ -445,8 +453,8 @@ impl Producer {
         lookups.into_iter().chain(self.queues.wake_at()).min()
     }
 
-    /// Begins an orderly stop, which finishes only the partly sent batches; see
-    /// [`PartitionQueues::drain`].
+    /// Begins an orderly stop. Batches that are partly sent are finished, because a restart would
+    /// repeat their acked part. No other batch is begun, and no send starts from `until` on.
     pub fn drain(&mut self, until: Millis) {
         self.queues.drain(until);
     }
@@ -456,7 +464,8 @@ impl Producer {
         self.queues.is_half_done()
     }
 
-    /// Abandons every closed batch up to and including `through`.
+    /// Gives up delivering every closed batch up to and including the number `through`, and
+    /// discards their queued messages.
     pub fn abandon(&mut self, now: Millis, through: u64) {
         self.queues.abandon(now, &self.destinations, through);
         for dest in self.destinations.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
@@ -525,7 +534,7 @@ impl Producer {
         self.queues.pinned_by().map(|dest| &self.destinations.at(dest).topic)
     }
 
-    /// Logs a remark, unless the same text was logged before.
+    /// Logs a warning for the operator, unless the same text was logged before.
     pub fn tell(&mut self, text: String) {
         self.log.remark_once(text);
     }

@@ -1,8 +1,9 @@
 //! Looks up the known topics periodically, because no reply to a send shows that partitions were
 //! added. A failed lookup is ignored, since the sends reveal every other problem.
 //!
-//! The checks for lost messages ([`super::tail_check`]) run here too, one at a time. They use the
-//! same request token as a destination's lookup, so the two must not overlap.
+//! This module also runs the checks of whether a destination has lost acked messages
+//! ([`super::tail_check`]), one at a time. A check and a lookup of the same destination must not
+//! overlap, because their replies carry the same token and could not be told apart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,7 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_PER_TOPIC: Duration = Duration::from_millis(4);
 /// The most periodic lookups that may be outstanding at once.
 const MAX_OUTSTANDING_LOOKUPS: usize = 8;
-/// The most jumps in offsets that may wait for their check (I5).
+/// The most checks for lost messages that may be queued (I5). Each jump in a partition's offsets
+/// after a lost connection needs one.
 const MAX_CHECKS: usize = 1 << 16;
 
 #[derive(Debug, Default)]
@@ -34,9 +36,10 @@ pub(super) struct TopicRefresh {
     /// The topics whose partition count differs from the one in use, with their new metadata.
     changed_topics: BTreeMap<DestId, TopicFacts>,
     checks: VecDeque<TailCheck>,
-    /// The check whose request is outstanding.
+    /// The check for lost messages whose request awaits its reply.
     running_check: Option<TailCheck>,
-    /// Checks that wait for the next round of lookups.
+    /// The checks for lost messages that could not proceed, and are retried with the next round of
+    /// periodic lookups.
     postponed_checks: Vec<TailCheck>,
 }
 
@@ -67,13 +70,13 @@ impl TopicRefresh {
         }
     }
 
-    /// The queue whose partition the outstanding check reads.
+    /// The queue of the partition that is being polled to check for lost messages, if any.
     pub fn checked_queue(&self) -> Option<QueueId> {
         self.running_check.as_ref().map(|check| check.jump.queue)
     }
 
-    /// Drops the checks of a recreated topic, because the loss of its messages has been reported
-    /// already.
+    /// Cancels the checks for lost messages in a topic that was deleted and created again, because
+    /// that loss has been reported already.
     pub fn forget_checks(&mut self, dest: DestId) {
         self.checks.retain(|check| check.jump.dest != dest);
         self.postponed_checks.retain(|check| check.jump.dest != dest);

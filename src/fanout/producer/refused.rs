@@ -36,7 +36,8 @@ pub enum Written {
 
 /// The most pairs of a reason and a destination for which the first refused row is logged (I5).
 const MAX_LOGGED: usize = 256;
-/// The most row descriptions that are kept while their topics' partition counts are unknown (I5).
+/// The most descriptions that are kept of rows that ask for a partition by id before it is known
+/// whether that partition exists (I5).
 const MAX_UNVERIFIED: usize = 4096;
 
 /// Where a row comes from, and the values that routed it.
@@ -78,12 +79,13 @@ pub(in crate::fanout) struct UnverifiedRow {
 pub(in crate::fanout) struct RefusedRows {
     logged: HashSet<u64>,
     unverified: Vec<UnverifiedRow>,
-    /// For each destination, the highest partition id that a row in `unverified` asks for.
+    /// For each destination, the highest partition id that an unverified row asks for.
     highest_partition: HashMap<DestId, u32>,
 }
 
 impl RefusedRows {
-    /// Whether this is the first row that is refused for `reason` at this stream and topic.
+    /// Returns whether this is the first row that is refused for `reason` at this stream and topic,
+    /// and remembers the combination so that only one such row is logged.
     pub fn is_first(&mut self, reason: &str, names: (&[u8], &[u8])) -> bool {
         self.logged.len() < MAX_LOGGED
             && self.logged.insert(self.logged.hasher().hash_one((reason, names)))

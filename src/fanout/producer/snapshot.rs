@@ -27,9 +27,9 @@ pub struct DestinationSnapshot {
     pub failures: u32,
     /// How often the circuit breaker has opened.
     pub trips: u64,
-    /// The number of groups that are queued or being sent.
+    /// The number of message groups that are queued or being sent.
     pub held_groups: u64,
-    /// The bytes of the groups that are queued or being sent.
+    /// The bytes of the message groups that are queued or being sent.
     pub held_bytes: u64,
     /// Delivery counters.
     pub counters: DestinationCounters,

@@ -74,8 +74,8 @@ impl TailCheck {
             (_, Err(failure)) => return self.failed(failure.to_string()),
             (_, Ok(_)) => return self.failed("the topic was not found".to_owned()),
         };
-        // A later send has been acked, so the partition is not empty. An empty reply comes from a
-        // node that lags or is starting.
+        // A send after the jump in offsets has been acked, so the partition is not empty. An empty
+        // reply therefore comes from a node that lags or is starting, and the poll is retried.
         let Some(found) = first_offset(&polled) else {
             return self.failed("polls return nothing".to_owned());
         };

@@ -91,7 +91,8 @@ impl TopicLookups {
         &self.creation_latency
     }
 
-    /// Whether the lookups at the feed's start are over; see [`super::Producer::is_warm`].
+    /// Returns whether the topic lookups at the feed's start have finished or timed out. At the
+    /// timeout, it logs each topic that is not ready.
     pub fn is_warm(&mut self, cx: &mut LookupCtx<'_>) -> bool {
         if self
             .startup_lookups_until
@@ -206,7 +207,8 @@ impl TopicLookups {
     }
 
     /// Adopts the partition counts that the periodic lookups have found. If a topic still has
-    /// groups from an even earlier count, its change waits for the next lookup.
+    /// queued messages that were partitioned before its previous change, the new count waits for
+    /// the next lookup.
     pub fn apply_changes(&mut self, cx: &mut LookupCtx<'_>) {
         for (dest, facts) in self.refresh.take_changes() {
             if !cx.queues.is_placed(dest) {
@@ -220,7 +222,9 @@ impl TopicLookups {
         }
     }
 
-    /// Compares creation times with the state file; see [`super::Producer::compare_topics`].
+    /// Detects topics that were recreated while the daemon was stopped, by comparing each topic's
+    /// creation time with the one that `saved` returns from the state file. Returns whether any
+    /// differed, so that a save is needed.
     pub fn compare(
         &mut self,
         cx: &mut LookupCtx<'_>,
@@ -261,8 +265,8 @@ impl TopicLookups {
         }
     }
 
-    /// Records a topic that a lookup has found, and releases its waiting groups. Returns false if
-    /// `require_durable` refuses the topic.
+    /// Records a topic that a lookup has found, and releases its waiting message groups. Returns
+    /// false if `require_durable` refuses the topic.
     fn handle_found(&mut self, cx: &mut LookupCtx<'_>, dest: DestId, facts: TopicFacts) -> bool {
         let before = cx.destinations.at_mut(dest).created_at.replace(facts.created_at);
         if before != Some(facts.created_at) {
@@ -306,8 +310,8 @@ fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
     cx.queues.forget_offsets(dest);
 }
 
-/// Closes the circuit breaker of a destination that has no waiting message, because no send could
-/// probe it.
+/// Closes the circuit breaker of a destination that has no waiting message. Only a successful send
+/// would close it otherwise, and there is nothing to send.
 pub(super) fn reset_idle_breaker(
     destinations: &mut Destinations,
     queues: &PartitionQueues,

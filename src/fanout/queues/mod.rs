@@ -1,5 +1,5 @@
 //! Sends closed batches: one FIFO queue per destination partition, each with at most one send
-//! outstanding (I2).
+//! outstanding (I2). A *group* here is a message group: the part of a batch for one partition.
 //!
 //! ```text
 //! submit ─▶ placer (topic not known yet) ─▶ queue: [head][ ][ ] ─▶ outstanding ─▶ acked
@@ -46,7 +46,7 @@ use crate::time::Millis;
 pub struct QueueId(u32);
 
 impl QueueId {
-    /// Queues are numbered from 0 in the order of their first use.
+    /// The queue's number. Queues are numbered from 0 in the order of their first use.
     pub fn number(self) -> u32 {
         self.0
     }
@@ -102,14 +102,14 @@ pub(crate) struct DestinationJump {
     pub next: u64,
 }
 
-/// A message that was taken out of its group because its partition id is out of range.
+/// A message that was taken out of its message group because its partition id is out of range.
 #[derive(Debug)]
 pub struct Outside {
     /// The intended destination.
     pub dest: DestId,
     /// A record that contains only this message.
     pub message: BatchBuilder,
-    /// The sequence number of the group that the message came from.
+    /// The sequence number of the message group that the message came from.
     sequence: u64,
     /// The number of the message's batch.
     batch: u64,
@@ -128,11 +128,12 @@ pub struct PartitionQueues {
     outstanding: usize,
     /// The number of outstanding sends to destinations that failed recently.
     suspect_sends: usize,
-    /// The lowest batch number from which on nothing has been sent yet.
+    /// The number of the first batch such that no part of it, or of any later batch, has been sent
+    /// yet.
     first_unsent: u64,
     drain_until: Option<Millis>,
     limit: SendLimit,
-    /// A log line about a change of the send limit, and whether it is a warning.
+    /// A log line that says that the size limit of sends has changed, and whether it is a warning.
     limit_notice: Option<(bool, String)>,
     disconnects: u64,
     /// The jump in offsets that the latest ack revealed, until the producer takes it.
@@ -162,7 +163,7 @@ impl PartitionQueues {
         }
     }
 
-    /// Queues the groups of a closed batch. Returns the batch's number, counted from 0.
+    /// Queues the message groups of a closed batch. Returns the batch's number, counted from 0.
     pub fn submit(&mut self, now: Millis, destinations: &Destinations, groups: Vec<Group>) -> u64 {
         let batch = self.next_batch;
         self.next_batch += 1;
@@ -175,12 +176,13 @@ impl PartitionQueues {
         batch
     }
 
-    /// Queues the groups that waited for the lookup of a destination's topic.
+    /// Queues the message groups that waited for the lookup of a destination's topic.
     pub fn resolved(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
         self.refresh(now, destinations, dest);
     }
 
-    /// Reschedules a destination's queues after a change to its breaker or its topic.
+    /// Reschedules a destination's queues after its circuit breaker or its topic's metadata has
+    /// changed.
     pub fn refresh(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
         let (placer, mut cx) = self.placer(now, destinations, dest);
         placer.place_waiting(&mut cx);
@@ -280,7 +282,7 @@ impl PartitionQueues {
         Some((dest, opened))
     }
 
-    /// The batch and the message count of each group in a queue's outstanding send.
+    /// The batch and the message count of each message group in a queue's outstanding send.
     pub(crate) fn parts(&self, id: QueueId) -> Vec<(u64, u32)> {
         let merged = self.scheduler.all()[id.0 as usize].merged.iter();
         merged
@@ -288,8 +290,9 @@ impl PartitionQueues {
             .collect()
     }
 
-    /// Returns a send to its queue without making it. The messages whose flag in `is_delivered` is
-    /// set are already at the destination, and count as delivered.
+    /// Puts a send that was prepared but not transmitted back into its queue. The messages whose
+    /// flag in `is_delivered` is set are left out and count as delivered, because `exactly_once`
+    /// has found them at the destination.
     pub(crate) fn take_back(
         &mut self,
         now: Millis,
@@ -311,8 +314,8 @@ impl PartitionQueues {
         self.refresh(now, destinations, dest);
     }
 
-    /// Handles an outage of the destination. Since it accepts no connections, the size of the lost
-    /// sends did not cause their loss, and the search for a frame limit starts over.
+    /// Handles an outage of the destination. The outage explains the lost connections, so they no
+    /// longer count as evidence that the sends exceeded the server's frame limit.
     pub(crate) fn handle_outage(&mut self) {
         self.limit.handle_outage();
         self.scheduler.iter_mut().for_each(|queue| queue.resets = Resets::default());
@@ -334,7 +337,8 @@ impl PartitionQueues {
         self.limit_notice.take()
     }
 
-    /// Describes a message on which the destination closes the connection, if there is one.
+    /// Describes, for status, a message that cannot be delivered because the destination closes the
+    /// connection whenever it is sent.
     pub(crate) fn refused_message(&self, destinations: &Destinations) -> Option<String> {
         self.scheduler.all().iter().find_map(|queue| {
             let frame = queue.resets.refused_message()?;
@@ -347,8 +351,8 @@ impl PartitionQueues {
         })
     }
 
-    /// Whether all queued groups of a destination were assigned to partitions by the topic's
-    /// current partition count.
+    /// Whether all queued message groups of a destination were assigned to partitions by the
+    /// topic's current partition count.
     pub(crate) fn is_placed(&self, dest: DestId) -> bool {
         self.placer.of(dest).next().is_none() && !self.scheduler.resized.contains(&dest)
     }
@@ -428,7 +432,7 @@ impl PartitionQueues {
         self.outstanding
     }
 
-    /// The bytes that the queued and outstanding groups occupy, including bookkeeping.
+    /// The bytes that the queued and outstanding message groups occupy, including bookkeeping.
     pub fn bytes(&self) -> usize {
         self.pending_batches.bytes()
     }
@@ -443,7 +447,7 @@ impl PartitionQueues {
         self.scheduler.next_timeout().filter(|_| !self.is_draining())
     }
 
-    /// Whether a group of this destination waits to be sent or is outstanding.
+    /// Whether a message group of this destination waits to be sent or is outstanding.
     pub fn waits_for(&self, dest: DestId) -> bool {
         self.placer.of(dest).next().is_some()
             || self.scheduler.of(dest).any(PartitionQueue::is_active)
@@ -458,7 +462,7 @@ impl PartitionQueues {
         })
     }
 
-    /// The number of groups queued or outstanding for a destination, and their bytes.
+    /// The number of message groups queued or outstanding for a destination, and their bytes.
     pub fn held_for(&self, dest: DestId) -> (u64, u64) {
         let queued = self.scheduler.of(dest).flat_map(|queue| {
             queue
@@ -496,7 +500,8 @@ impl PartitionQueues {
         })
     }
 
-    /// Abandons every batch up to and including `through`. An outstanding send may still arrive.
+    /// Gives up delivering every batch up to and including the number `through`. A send that is
+    /// already outstanding may still reach the destination.
     pub fn abandon(&mut self, now: Millis, destinations: &Destinations, through: u64) {
         self.pending_batches.abandon(through);
         let mut released = 0;
@@ -525,7 +530,7 @@ impl PartitionQueues {
         }
     }
 
-    /// Whether groups are sent in the order of their rows even across destinations
+    /// Whether message groups are sent in the order of their rows even across destinations
     /// (`max_concurrent_destinations = 1`).
     pub fn is_ordered(&self) -> bool {
         self.options.concurrent == 1
@@ -575,8 +580,8 @@ impl PartitionQueues {
             .fold(self.first_unsent, u64::min)
     }
 
-    /// The sequence number and destination of the oldest unacked group, whether or not it can be
-    /// sent.
+    /// The sequence number and destination of the oldest unacked message group, whether or not it
+    /// can be sent.
     fn oldest(&self) -> Option<(u64, DestId)> {
         let unplaced = self.placer.heads().map(|(dest, item)| (item.sequence, dest));
         let queues = self.scheduler.all().iter();
@@ -650,7 +655,7 @@ pub struct QueueOptions {
     pub retry_first: Duration,
     /// The longest delay between two retries.
     pub retry_longest: Duration,
-    /// The initial limit, in bytes, up to which queued groups are merged into one send.
+    /// The initial limit, in bytes, up to which queued message groups are merged into one send.
     pub most_together: usize,
     /// The policy for a message whose partition id is out of range.
     pub outside: Disposition,
@@ -662,9 +667,9 @@ pub struct QueueOptions {
 /// The size limits of sends, which adapt to the measured ack times.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendBounds {
-    /// Queued groups are merged into one send of up to this many bytes.
+    /// Queued message groups are merged into one send of up to this many bytes.
     pub merged: usize,
-    /// A group of more than this many bytes is split into several sends.
+    /// A message group of more than this many bytes is split into several sends.
     pub split: usize,
     /// The factor by which `max_in_flight_batches` is multiplied, because one send can carry
     /// several batches.

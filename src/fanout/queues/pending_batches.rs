@@ -1,5 +1,5 @@
-//! Counts the groups that each batch still has to deliver, and the memory that they hold. A group
-//! is the part of a batch that goes to one destination partition.
+//! Counts the message groups that each batch still has to deliver, and the memory that they hold. A
+//! message group is the part of a batch that goes to one destination partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,13 +11,13 @@ const BATCH_COST: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct PendingBatches {
-    /// The number of undelivered groups of each incomplete batch.
+    /// The number of undelivered message groups of each incomplete batch.
     remaining: BTreeMap<u64, u32>,
     bytes: usize,
 }
 
 impl PendingBatches {
-    /// Adds a group to its batch's count, and charges its memory.
+    /// Adds a message group to its batch's count, and charges its memory.
     pub fn add(&mut self, item: &QueuedGroup) {
         self.bytes += item.cost();
         self.hold(item.batch);
@@ -31,7 +31,7 @@ impl PendingBatches {
         }) += 1;
     }
 
-    /// Counts one group of a batch as delivered, unless the batch was abandoned.
+    /// Counts one message group of a batch as delivered, unless the batch was abandoned.
     pub fn finish(&mut self, batch: u64) {
         let Some(remaining) = self.remaining.get_mut(&batch) else { return };
         *remaining -= 1;

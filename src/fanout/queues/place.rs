@@ -1,7 +1,7 @@
-//! Assigns each group of messages to the queue of its partition. A group waits here until its
-//! topic's partition count is known. After the count changes, it also waits until the groups that
-//! were assigned under the old count have been sent, so that messages with the same key stay in
-//! order.
+//! Assigns each group of messages to the queue of its partition. A message group waits here until
+//! its topic's partition count is known. After the count changes, it also waits until the groups
+//! that were assigned under the old count have been sent, so that messages with the same key stay
+//! in order.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,8 @@ use crate::time::Millis;
 #[derive(Debug, Default)]
 pub(super) struct GroupPlacer {
     unplaced: HashMap<DestId, VecDeque<(QueuedGroup, Target)>>,
-    /// For each destination, the partition count by which its groups were last assigned to queues.
+    /// For each destination, the partition count by which its message groups were last assigned to
+    /// queues.
     partition_counts: HashMap<DestId, u32>,
     /// Messages with an out-of-range partition id, which the producer will drop or dead-letter.
     pub outside: Vec<Outside>,
@@ -29,7 +30,8 @@ pub(super) struct GroupPlacer {
     pub kept_outside: usize,
 }
 
-/// The destination whose groups are being assigned to queues, and the state that this changes.
+/// The destination whose message groups are being assigned to queues, and the state that this
+/// changes.
 pub(super) struct PlaceCtx<'a> {
     pub now: Millis,
     pub dest: DestId,
@@ -40,13 +42,13 @@ pub(super) struct PlaceCtx<'a> {
 }
 
 impl GroupPlacer {
-    /// The groups of a destination that are not assigned to a queue yet, oldest first.
+    /// The message groups of a destination that are not assigned to a queue yet, oldest first.
     pub fn of(&self, dest: DestId) -> impl Iterator<Item = &QueuedGroup> {
         self.unplaced.get(&dest).into_iter().flatten().map(|(item, _)| item)
     }
 
-    /// For each destination, its oldest group that is not assigned to a queue yet. The destinations
-    /// come in no particular order.
+    /// For each destination, its oldest message group that is not assigned to a queue yet. The
+    /// destinations come in no particular order.
     pub fn heads(&self) -> impl Iterator<Item = (DestId, &QueuedGroup)> {
         self.unplaced.iter().filter_map(|(dest, groups)| Some((*dest, &groups.front()?.0)))
     }
@@ -57,8 +59,8 @@ impl GroupPlacer {
         }
     }
 
-    /// Takes a new group. It goes to its queue at once if the topic's partition count is known and
-    /// unchanged, and no earlier group waits.
+    /// Takes a new message group. It goes to its queue at once if the topic's partition count is
+    /// known and unchanged, and no earlier group waits.
     pub fn add(&mut self, cx: &mut PlaceCtx<'_>, item: QueuedGroup, target: Target) {
         cx.pending_batches.add(&item);
         if let Some(count) = cx.destinations.at(cx.dest).live_partitions()
@@ -75,7 +77,7 @@ impl GroupPlacer {
         self.place_waiting(cx);
     }
 
-    /// Moves a destination's waiting groups to their queues, as far as their order allows.
+    /// Moves a destination's waiting message groups to their queues, as far as their order allows.
     pub fn place_waiting(&mut self, cx: &mut PlaceCtx<'_>) {
         let (dest, is_hashed) = (cx.dest, !cx.options.by_id);
         let Some(count) = cx.destinations.at(dest).live_partitions() else { return };
@@ -105,8 +107,8 @@ impl GroupPlacer {
         }
     }
 
-    /// Handles a change of the partition count. The groups whose partition was chosen by the old
-    /// count are queued now, so that they are sent before any others.
+    /// Handles a change of the partition count. The message groups whose partition was chosen by
+    /// the old count are queued now, so that they are sent before any others.
     fn handle_resize(&mut self, cx: &mut PlaceCtx<'_>, count: u32) {
         let is_chosen =
             |(_, target): &mut (QueuedGroup, Target)| matches!(target, Target::Partition(_));
@@ -120,7 +122,7 @@ impl GroupPlacer {
         }
     }
 
-    /// Queues a group for a topic of `count` partitions, split by partition if necessary.
+    /// Queues a message group for a topic of `count` partitions, split by partition if necessary.
     fn place(&mut self, cx: &mut PlaceCtx<'_>, count: u32, item: QueuedGroup, target: Target) {
         let requests = match target {
             Target::Partition(partition) => return cx.push(partition, item),

@@ -13,29 +13,31 @@ use crate::fanout::send_limit::Resets;
 use crate::iggy_wire::Relay;
 use crate::time::Millis;
 
-/// The bytes that are charged to the memory budget for the bookkeeping of each queued group.
+/// The bytes that are charged to the memory budget for the bookkeeping of each queued message
+/// group.
 const GROUP_COST: usize = 256;
-/// The first delay before a retry after [`Again::Soon`]. It doubles up to [`SOON_LONGEST`].
+/// The first delay before a send is retried after a failure that is expected to pass soon
+/// ([`Again::Soon`]). It doubles up to [`SOON_LONGEST`].
 const SOON_FIRST: Duration = Duration::from_millis(50);
 pub(super) const SOON_LONGEST: Duration = Duration::from_secs(1);
 
 /// A group of messages that waits in a partition queue.
 #[derive(Debug)]
 pub(super) struct QueuedGroup {
-    /// The group's sequence number within the feed, which gives the order of sends. The parts of a
-    /// split group share it.
+    /// The message group's sequence number within the feed, which gives the order of sends. The
+    /// parts of a split group share it.
     pub sequence: u64,
     pub batch: u64,
     pub content: Content,
 }
 
-/// One or more groups, merged into the record that is being sent or waits for its retry.
+/// One or more message groups, merged into the record that is being sent or waits for its retry.
 #[derive(Debug)]
 pub(super) struct MergedRecord {
     pub sequence: u64,
-    /// The batch number of each merged group.
+    /// The batch number of each merged message group.
     pub batches: Vec<u64>,
-    /// The message count of each merged group.
+    /// The message count of each merged message group.
     pub counts: Vec<u32>,
     pub relay: Relay,
     pub cost: usize,
@@ -63,11 +65,12 @@ pub(super) struct PartitionQueue {
     pub suspect: bool,
     pub not_before: Millis,
     failures: u32,
-    /// The number of consecutive [`Again::Soon`] failures.
+    /// The number of consecutive failures that were expected to pass soon ([`Again::Soon`]), and
+    /// were therefore retried after a short delay.
     pub quick_retries: u32,
     pub resets: Resets,
-    /// The partition of the latest send. It differs from `partition` after the topic has shrunk;
-    /// see [`PartitionQueue::target`].
+    /// The partition of the latest send. It differs from `partition` if that one was removed from
+    /// the topic, because the messages then go to one of the remaining partitions.
     pub last_sent_partition: u32,
     pub last_ack: Option<LastAck>,
     /// The queue's key in the scheduler's set of ready queues, if it is in that set.
@@ -87,8 +90,8 @@ impl QueuedGroup {
 }
 
 impl MergedRecord {
-    /// Removes the leading groups whose batches were abandoned, because they may contain the
-    /// message that the destination refuses. Returns `None` if no group remains.
+    /// Removes the leading message groups whose batches were abandoned, because they may contain
+    /// the message that the destination refuses. Returns `None` if no group remains.
     fn without_abandoned(mut self, is_pending: impl Fn(u64) -> bool) -> Option<MergedRecord> {
         let abandoned = self.batches.iter().position(|batch| is_pending(*batch))?;
         let messages = self.counts.iter().take(abandoned).sum();
@@ -102,8 +105,8 @@ impl MergedRecord {
 }
 
 impl PartitionQueue {
-    /// Keeps a failed send for its retry, without the groups of abandoned batches. Returns the
-    /// bytes that this frees.
+    /// Keeps a failed send for its retry, without the message groups of abandoned batches. Returns
+    /// the bytes that this frees.
     pub fn put_back(&mut self, merged: MergedRecord, is_pending: impl Fn(u64) -> bool) -> usize {
         let cost = merged.cost;
         if merged.batches.first().is_some_and(|batch| !is_pending(*batch)) {
@@ -161,7 +164,8 @@ impl PartitionQueue {
         }
     }
 
-    /// The sequence number of the first group, unless that group is a blocker.
+    /// The sequence number of the first message group. It is `None` if the queue is empty or is
+    /// blocked by a message that cannot be sent.
     pub fn next_sequence(&self) -> Option<u64> {
         if let Some(merged) = &self.merged {
             return Some(merged.sequence);
@@ -170,12 +174,13 @@ impl PartitionQueue {
         matches!(item.content, Content::Batch(_)).then_some(item.sequence)
     }
 
-    /// The sequence number of the first group, even if it is a blocker.
+    /// The sequence number of the first message group, even if that stands for a message that
+    /// cannot be sent.
     pub fn oldest(&self) -> Option<u64> {
         self.next_sequence().or_else(|| Some(self.items.front()?.sequence))
     }
 
-    /// The batch number of the first group.
+    /// The batch number of the first message group.
     pub fn next_batch(&self) -> Option<u64> {
         match &self.merged {
             Some(merged) => merged.batches.first().copied(),
@@ -183,13 +188,13 @@ impl PartitionQueue {
         }
     }
 
-    /// Whether the queue has a send outstanding, or a group that can be sent.
+    /// Whether the queue has a send outstanding, or a message group that can be sent.
     pub fn is_active(&self) -> bool {
         self.outstanding || self.next_sequence().is_some()
     }
 
-    /// Like [`PartitionQueue::is_active`], but a waiting group counts only if it has a partition to
-    /// go to in a topic of `count` partitions.
+    /// Like [`PartitionQueue::is_active`], but a waiting message group counts only if it has a
+    /// partition to go to in a topic of `count` partitions.
     pub fn is_active_among(&self, count: u32) -> bool {
         self.outstanding || self.next_sequence().is_some() && self.target(count, false).is_some()
     }
@@ -198,7 +203,7 @@ impl PartitionQueue {
         !self.outstanding && self.merged.is_none() && self.items.is_empty()
     }
 
-    /// The content of the first queued group, or `None` if a merged record precedes it.
+    /// The content of the first queued message group, or `None` if a merged record precedes it.
     pub fn head(&self) -> Option<&Content> {
         self.items.front().filter(|_| self.merged.is_none()).map(|item| &item.content)
     }
@@ -212,9 +217,9 @@ impl PartitionQueue {
         (!by_id && self.partition != NOWHERE).then(|| among(self.partition, count))
     }
 
-    /// Returns the record to send. That is the one that awaits its retry, or else the first group
-    /// merged with the following ones, up to `max_bytes`. Groups of batch `below` or later stay
-    /// queued. If `ordered`, only groups with consecutive sequence numbers are merged.
+    /// Returns the record to send. That is the one that awaits its retry, or else the first message
+    /// group merged with the following ones, up to `max_bytes`. Groups of batch `below` or later
+    /// stay queued. If `ordered`, only groups with consecutive sequence numbers are merged.
     pub fn next_record(
         &mut self,
         max_bytes: usize,

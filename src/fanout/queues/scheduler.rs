@@ -12,19 +12,20 @@ use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(super) struct QueueScheduler {
-    /// Whether messages name their partition by id; see [`super::QueueOptions::by_id`].
+    /// Whether messages name their partition by id. If so, a queue waits when its partition is
+    /// removed, instead of sending to another.
     by_id: bool,
-    /// Whether groups keep their order across destinations; see
-    /// [`super::PartitionQueues::is_ordered`].
+    /// Whether messages are sent in the order of their rows even across destinations
+    /// (`max_concurrent_destinations = 1`).
     is_ordered: bool,
     queues: Vec<PartitionQueue>,
     by_partition: HashMap<(DestId, u32), QueueId>,
     by_dest: HashMap<DestId, Vec<QueueId>>,
-    /// The queues that can send now, sorted by the sequence number of their first group.
+    /// The queues that can send now, sorted by the sequence number of their first message group.
     ready: BTreeSet<(u64, QueueId)>,
     timers: BTreeSet<(Millis, QueueId)>,
-    /// The destinations whose queues still hold groups that were assigned by an earlier partition
-    /// count.
+    /// The destinations whose queues still hold message groups that were assigned by an earlier
+    /// partition count.
     pub resized: BTreeSet<DestId>,
 }
 
@@ -53,7 +54,7 @@ impl QueueScheduler {
     }
 
     /// The queues that can send now, oldest first, each with the sequence number of its first
-    /// group.
+    /// message group.
     pub fn ready(&self) -> impl Iterator<Item = (u64, QueueId, &PartitionQueue)> {
         self.ready.iter().map(|&(sequence, id)| (sequence, id, &self.queues[id.0 as usize]))
     }
@@ -68,7 +69,7 @@ impl QueueScheduler {
         }
     }
 
-    /// Adds a group to the queue of a destination partition, which is created on first use.
+    /// Adds a message group to the queue of a destination partition, which is created on first use.
     pub fn push(
         &mut self,
         now: Millis,
@@ -83,8 +84,9 @@ impl QueueScheduler {
             self.by_dest.entry(dest).or_default().push(id);
             id
         });
-        // The group usually belongs at the end. A dead letter for a missing partition is made
-        // later, and goes to the place of its original.
+        // The message group usually belongs at the end of the queue. The exception is the dead
+        // letter of a message whose partition does not exist: it is created later, and is sorted in
+        // by the sequence number of the original message.
         let items = &mut self.queues[id.0 as usize].items;
         items.insert(items.partition_point(|other| other.sequence <= item.sequence), item);
         self.schedule(now, destinations, id);
@@ -104,7 +106,8 @@ impl QueueScheduler {
         }
     }
 
-    /// Marks a queue as ready, sets its timer, or leaves it to wait for an event.
+    /// Decides when a queue sends next. The queue is marked as ready, gets a timer for its retry,
+    /// or is left to wait for an event such as an ack or a topic lookup.
     pub fn schedule(&mut self, now: Millis, destinations: &Destinations, id: QueueId) {
         let next_send = self.next_send(now, destinations, &self.queues[id.0 as usize]);
         let queue = &mut self.queues[id.0 as usize];
@@ -124,8 +127,8 @@ impl QueueScheduler {
         }
     }
 
-    /// The earliest time at which a queue can send, and the sequence number of its first group.
-    /// Returns `None` if it must wait for an event.
+    /// The earliest time at which a queue can send, and the sequence number of its first message
+    /// group. Returns `None` if it must wait for an event.
     fn next_send(
         &self,
         now: Millis,
@@ -140,7 +143,9 @@ impl QueueScheduler {
         }
         let at = match entry.breaker.permit(now) {
             Permit::Yes => queue.not_before,
-            // The server asked for a short delay, and would give an earlier probe the same reply.
+            // The circuit breaker allows one trial request. Wait for the retry delay anyway,
+            // because the server's refusal was a temporary one, and an earlier trial would get the
+            // same reply.
             Permit::Probe if queue.quick_retries > 0 => queue.not_before,
             Permit::Probe => now,
             Permit::At(until) => until,
@@ -153,7 +158,8 @@ impl QueueScheduler {
     /// queues can send to the same partition. One then waits while the other has a send
     /// outstanding, or holds the older messages of a removed partition.
     fn must_wait_for_sibling(&self, queue: &PartitionQueue, count: u32) -> bool {
-        // In ordered mode only the oldest group is sent, so waiting for a newer one would deadlock.
+        // When order is kept across destinations, only the oldest message group is sent, so waiting
+        // for a newer one would deadlock.
         if !self.resized.contains(&queue.dest) || self.is_ordered {
             return false;
         }

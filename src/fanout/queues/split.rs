@@ -11,11 +11,12 @@ use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Record, Verify, scan};
 use crate::time::Millis;
 
-/// With the default batch size, a group above this many bytes contains a large message.
+/// A message group above this many bytes is taken to contain one very large message, because a
+/// batch of the default size is smaller.
 const LARGE_GROUP: usize = 4 << 20;
 
-/// Whether the next record is a single group above [`LARGE_GROUP`]. Splitting it would keep three
-/// copies of its large message in memory.
+/// Whether the next record is a single message group above [`LARGE_GROUP`]. Splitting it would keep
+/// three copies of its large message in memory.
 pub(super) fn has_large_message(queue: &PartitionQueue) -> bool {
     match (&queue.merged, queue.head()) {
         (Some(merged), _) => merged.batches.len() == 1 && merged.relay.len() > LARGE_GROUP,
@@ -68,8 +69,8 @@ pub(super) fn requeue_without(
     replace(queue, pending_batches, groups, merged.cost, &merged.batches);
 }
 
-/// Puts `parts` at the front of the queue. They replace groups that belonged to `batches` and
-/// occupied `cost` bytes.
+/// Puts `parts` at the front of the queue. They replace message groups that belonged to `batches`
+/// and occupied `cost` bytes.
 fn replace(
     queue: &mut PartitionQueue,
     pending_batches: &mut PendingBatches,
@@ -87,8 +88,8 @@ fn replace(
     batches.iter().for_each(|batch| pending_batches.finish(*batch));
 }
 
-/// Takes a merged record apart into its groups, leaving out the messages whose flag in `omitted` is
-/// set.
+/// Takes a merged record apart into its message groups, leaving out the messages whose flag in
+/// `omitted` is set.
 fn unmerge(merged: &MergedRecord, omitted: &[bool]) -> Option<Vec<QueuedGroup>> {
     let records = scan(&merged.relay.stored(0, 0, 0), Verify::FramingOnly).ok()?;
     let mut messages = records.iter().flat_map(Record::messages).enumerate();
@@ -104,8 +105,8 @@ fn unmerge(merged: &MergedRecord, omitted: &[bool]) -> Option<Vec<QueuedGroup>> 
     Some(groups)
 }
 
-/// Splits a group into parts of at most `most` bytes. Returns `None` if it is small enough or has
-/// only one message.
+/// Splits a message group into parts of at most `most` bytes. Returns `None` if it is small enough
+/// or has only one message.
 fn split(whole: &QueuedGroup, most: usize) -> Option<Vec<QueuedGroup>> {
     let Content::Batch(group) = &whole.content else { return None };
     if group.record_len() <= most || group.count() == 1 {

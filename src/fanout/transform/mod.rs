@@ -45,7 +45,8 @@ const MAX_IDLE_BYTES: usize = 1 << 20;
 pub(crate) struct Transforms {
     plan: Arc<DeliveryPlan>,
     mapped: HashMap<Box<[u8]>, BoundRoute>,
-    /// The route of a value that the mapping lacks, if there is a default destination.
+    /// The route of a message whose value is not in the mapping of the `route` transform, if there
+    /// is a default destination.
     unmapped: Option<BoundRoute>,
     /// Whether a transform reads the headers, so that they must be encoded for every message.
     reads_headers: bool,
@@ -75,7 +76,8 @@ pub(crate) enum TransformOutcome<'a> {
 pub(crate) struct Unreadable {
     pub transform: &'static str,
     pub cause: ScanError,
-    /// Whether the transform is [`Transform::Encode`], which runs after all edits of the payload.
+    /// Whether the transform is [`Transform::Encode`]. That runs after all edits, so the payload
+    /// contains no field that was to be removed and may go into a dead letter.
     pub is_encoding: bool,
 }
 
@@ -100,7 +102,8 @@ pub(crate) struct TransformDecisions<'t> {
 
 /// A message as it enters the transforms, or the remaining ones after a split.
 struct TransformInput<'a> {
-    /// The source's payload, which applies until a transform has rewritten it.
+    /// The payload as the source gave it. The transforms read it until one of them has written a
+    /// new payload.
     original: &'a [u8],
     headers: &'a [u8],
     /// The message id, and its origin time in microseconds.
@@ -200,7 +203,9 @@ impl Transforms {
         self.plan.transforms.iter().any(edits)
     }
 
-    /// Applies the transforms from `input.first` on, and leaves a changed payload in `rewritten`.
+    /// Applies the transforms from `input.first_transform_index` on, and leaves a changed payload
+    /// in `rewritten`.
+    ///
     /// It stops at a split, and then returns the byte ranges of the elements and the index of the
     /// next transform.
     fn apply<'t>(

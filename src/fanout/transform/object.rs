@@ -5,12 +5,13 @@ use std::ops::Range;
 
 use super::scan::{JsonMember, JsonScanner, ScanError};
 
-/// The buffers of an [`JsonObject`], kept between payloads.
+/// The buffers of a [`JsonObject`], which are reused from one payload to the next.
 #[derive(Debug, Default)]
 pub(super) struct ObjectBuffers {
     members: Vec<JsonMember>,
     names: String,
-    /// The bytes of new keys and values. Ranges address them as if they followed the payload.
+    /// The bytes of the keys and values that edits have added. A member's byte range that starts at
+    /// or beyond the payload's length refers to this buffer, as if it followed the payload.
     added: Vec<u8>,
 }
 

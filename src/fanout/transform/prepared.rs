@@ -183,7 +183,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         );
         split.elements_taken += 1;
         self.decisions = split.decisions;
-        // A failure before the split is counted for the first element only.
+        // If a transform before the split could not read the payload, count that once, with the
+        // first element, and not for every element.
         split.decisions.passed = None;
         scratch.recycle(self.payload.take().unwrap_or_default());
         let (identity, first) = (split.identity, split.next_transform);
@@ -196,12 +197,13 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         true
     }
 
-    /// Takes the route that the transforms chose, and hides the payload of a refused message.
+    /// Adopts the route that the transforms chose. If a transform refused the message, its payload
+    /// is replaced by its key, because it may still contain fields that were to be removed.
     #[inline]
     fn finish(&mut self, untransformed: &'r BoundRoute, scratch: &mut TransformBuffers) {
         self.route = self.decisions.route.unwrap_or(untransformed);
-        // `encode` runs after all field edits, so a payload that it refuses has nothing left to
-        // hide.
+        // The `encode` transform runs after all field edits. A payload that it refuses has already
+        // lost the fields that were to be removed, so it need not be hidden.
         if self.decisions.refused.is_some_and(|refusal| !refusal.is_encoding) {
             // Keep only the key. A field that was to be removed must not reach any topic, not even
             // the dead-letter topic.
@@ -285,8 +287,9 @@ impl<M: SourceMessage> SourceMessage for &mut TransformedMessage<'_, M> {
         }
     }
 
-    /// An element's position includes a hash of its bytes, because a replay of the same source
-    /// position may yield a different array.
+    /// The value by which `exactly_once` recognizes the message. For an element of a split array it
+    /// includes a hash of the element's bytes, because reading the same source position again may
+    /// yield a different array.
     fn position(&mut self) -> MessagePosition {
         let position = self.message.row.position();
         let Some(split) = self.split.as_deref() else { return position };

@@ -13,7 +13,8 @@ use serde::de::IgnoredAny;
 use super::encode::AvroMismatch;
 use crate::config::JsonType;
 
-/// The deepest nesting of a field's value under [`Nesting::Limited`]. The limit is jiter's.
+/// The deepest nesting of a field's value under [`Nesting::Limited`]. This is the fixed limit of
+/// the JSON parser, the crate `jiter`.
 pub(super) const MAX_DEPTH: usize = 200;
 /// The most nested arrays that the path of an edit may pass through. Each costs a level of
 /// recursion and another scan.

@@ -59,7 +59,8 @@ fn hides_elements(json: &[u8], path: &[String], scanner: &mut JsonScanner) -> bo
 /// Derives the message id of an array element from the id and origin time of the message that was
 /// split. The result is never 0, which Iggy would replace by a random id.
 pub(super) fn element_id(id: u128, origin_us: u64, index: usize, element: &[u8]) -> u128 {
-    // Many messages can have the id 0, so use the element's content and the time instead.
+    // Many messages can have the id 0, and their elements would get the same ids. For those, hash
+    // the element's content and the origin time instead.
     let id = if id == 0 { XxHash3_64::oneshot_with_seed(origin_us, element).into() } else { id };
     XxHash3_128::oneshot_with_seed(index as u64, &id.to_le_bytes()).max(1)
 }

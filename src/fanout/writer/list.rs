@@ -27,7 +27,8 @@ pub(crate) struct ListRefusal {
     /// Why admission refuses that message, or `None` if it has no destination or is `unreadable`.
     pub reason: Option<Reason>,
     pub unreadable: Option<Unreadable>,
-    /// The payload field that chose the message's destination; see [`SourceMessage::routed_field`].
+    /// Describes the payload field that chose the message's destination, with its value, for the
+    /// error text.
     pub field: Option<String>,
 }
 
@@ -60,8 +61,8 @@ impl AdmittedList {
                 message,
                 |writer, route, message| {
                     let place = list.place_next(writer, route, message)?;
-                    // Clear the decisions, so that an unreadable message is counted only once, when
-                    // it is appended.
+                    // Forget what the transforms decided. They run again when the list is appended,
+                    // and a message that they cannot read must be counted only then.
                     message.decisions = Default::default();
                     list.places.push(place);
                     Ok(())

@@ -62,8 +62,8 @@ impl FeedDelivery {
         }
     }
 
-    /// Enables `exactly_once` if the plan asks for it. It continues from the offsets in the saved
-    /// `entry`, unless those belong to another checkpoint or configuration.
+    /// Enables `exactly_once` if the plan asks for it. It continues from the destination offsets in
+    /// the saved `entry`, unless those belong to another checkpoint or configuration.
     pub fn restore_offsets(&mut self, ctx: &mut Ctx<'_>, entry: Option<&RoutedState>) {
         let saved = entry
             .filter(|_| self.has_state_entry)
@@ -212,8 +212,8 @@ impl FeedDelivery {
         self.log_notices(ctx);
     }
 
-    /// Handles the reply to a probe, which checks that a node outside the configured addresses
-    /// belongs to the destination cluster.
+    /// Handles the reply to a topic lookup that verifies a node's identity. A node outside the
+    /// configured addresses must show in this way that it belongs to the destination cluster.
     pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
         let Some(node) = self.sender.leaders.handle_probe(ctx, conn, reply) else { return };
         self.count_error(format!("{} {}", node.address, node.why));
@@ -281,8 +281,8 @@ impl FeedDelivery {
                 Notice::Remark(text) => self.log(ctx, true, text),
                 Notice::Unusual(text) => {
                     self.last_error.clone_from(&text);
-                    // While the destination is unreachable, that has its own warning, so this line
-                    // is only informational.
+                    // An unreachable destination is reported by a warning of its own, so during an
+                    // outage this line is only informational.
                     self.log(ctx, self.unreachable().is_none(), text);
                 }
             }

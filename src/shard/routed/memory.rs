@@ -78,8 +78,8 @@ impl MemoryAccount {
         }
     }
 
-    /// Records that the oversized message was appended to these batches. The permit is returned
-    /// when they are acked.
+    /// Records that the oversized message was appended to these batches. The oversize permit is
+    /// returned when they are acked.
     pub fn appended(&mut self, batches: Range<BatchId>, bytes: u64) {
         if self.has_oversized_input() {
             self.permit = PermitState::InBatches(batches, bytes);

@@ -40,8 +40,8 @@ use crate::statefile::routed::{DeliveryState, RoutedState};
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
 
-/// While a source works through a backlog, the interval between saves may grow to this multiple of
-/// the source's extra linger time.
+/// A source with a backlog asks to keep each batch open for some extra time. The interval between
+/// saves may then grow to this multiple of that time.
 const LINGERS_PER_SAVE: u32 = 4;
 
 /// A routed source as the control thread hands it to its shard.
@@ -101,8 +101,8 @@ pub(crate) struct RoutedFeed {
     stage: RoutedStage,
     runner: SourceRunner,
     policy: CommitPolicy,
-    /// The total of acked bytes at the start of the last save. Bytes above it would be repeated
-    /// after a kill.
+    /// The total of acked bytes when the last save began. The bytes acked since then would be sent
+    /// again if the daemon were killed.
     saved_bytes: u64,
 }
 
@@ -426,7 +426,7 @@ impl RoutedFeed {
 
     /// Saves less often while the source works through a backlog. It does so only while the unsaved
     /// and the pending bytes together stay below `max_in_flight_batches` full batches, which limits
-    /// what a kill would repeat.
+    /// how much is sent again if the daemon is killed.
     fn pace_saves(&self, ctx: &mut Ctx<'_>) {
         let FeedDelivery { plan, producer, state, .. } = &self.runner.delivery;
         let unsaved = state.counters.bytes.saturating_sub(self.saved_bytes);

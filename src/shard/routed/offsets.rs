@@ -2,8 +2,8 @@
 //!
 //! Both entries are written together: to one state file, or to one etcd record in a group of
 //! daemons. The offsets are valid only if they carry the same epoch and sequence number as the
-//! source's entry. That detects stale offsets, which a release without `exactly_once` has copied
-//! from save to save.
+//! source's entry. This detects stale offsets: a release that does not know `exactly_once` copies
+//! their entry unchanged into each save, while the source moves on.
 
 use crate::fanout::producer::exactly_once::ReadBackOffsets;
 use crate::ingest::source::CheckpointFormat;

@@ -29,8 +29,8 @@ use crate::time::Now;
 const BUDGET_CHECK_BYTES: usize = 64 * 1024;
 /// The most polls in one turn, so that a source with endless input leaves time for other feeds.
 const POLLS_PER_TURN: usize = 64;
-/// If more than this many full batches are pending, the destination is the bottleneck, and the
-/// source's extra linger time is ignored.
+/// If more than this many full batches await their acks, the destination is the bottleneck, and the
+/// source's request to keep batches open longer is ignored.
 const MAX_QUEUED_FOR_LINGER: usize = 4;
 
 /// A source, together with the delivery of its messages and the accounting of its memory.
@@ -59,7 +59,8 @@ pub(super) struct SourceRunner {
     actions: Vec<Action>,
     /// The generation of the save that the source requested with [`Action::SaveNow`] and waits for.
     awaited_save: Option<u64>,
-    /// The number of the operator's abandon command that the source is working on.
+    /// The number that identifies the operator's abandon command (an order to give up undelivered
+    /// batches) that the source is working on.
     abandon_command: Option<u64>,
     /// Admin commands that have been carried out, and whose answers wait for a save.
     unsaved_answers: Vec<UnsavedAnswer>,
@@ -196,8 +197,9 @@ impl SourceRunner {
             return false;
         }
         let input = self.source.input();
-        // A source that uses credits is held back by getting none, so the window is checked here
-        // only for the other sources.
+        // Some sources read only when the feed gives them a credit (permission for one read), and
+        // they get none while the send window is full. The window is checked here for the other
+        // sources.
         let window = producer.window().saturating_mul(plan.max_batch_bytes as usize);
         if !input.uses_credits && (producer.pending_bytes() >= window || producer.is_window_full())
         {
@@ -206,7 +208,8 @@ impl SourceRunner {
         input.reading.is_none() && !self.memory.has_room(ctx, producer, &input)
     }
 
-    /// Seals the batch under construction if its linger has expired.
+    /// Closes the batch under construction and queues it for sending, if it has waited long enough
+    /// for more rows.
     pub fn seal_if_due(&mut self, ctx: &mut Ctx<'_>) {
         let has_messages = self.delivery.producer.open_messages() > 0;
         if !has_messages && !self.source.unsealed().moves_position {
@@ -267,7 +270,8 @@ impl SourceRunner {
     }
 
     /// Records the feed's memory in the shard's budget. If `may_read`, it also reserves memory for
-    /// each read that the source wants, and gives the source a credit for it.
+    /// each read that the source wants, and gives the source a credit, which is the permission for
+    /// that read.
     pub fn account(&mut self, ctx: &mut Ctx<'_>, may_read: bool) -> Result<(), SourceError> {
         let mut starved_since = self.memory.starved_since.take();
         if ctx.budget.is_contended() && self.delivery.producer.is_empty() {
@@ -324,7 +328,7 @@ impl SourceRunner {
         }
     }
 
-    /// Passes an operator's abandon command to the source.
+    /// Passes an operator's abandon command, which gives up undelivered batches, to the source.
     pub fn abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
         self.seal(ctx);
         let earlier = self.abandon_command.replace(command);

@@ -20,8 +20,8 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::{Purpose, Waiter};
 use crate::time::Millis;
 
-/// The pacing allowance is divided among the queues that are ready to send, counting at most this
-/// many. More queues do not make the sends any smaller.
+/// The bytes that pacing allows in flight are divided among the queues that are ready to send. At
+/// most this many queues are counted, so that the sends do not become too small.
 const MAX_COUNTED_QUEUES: usize = 16;
 
 /// Takes requests from the producer and sends each on a suitable connection.
@@ -108,7 +108,8 @@ impl RequestSender {
         }
     }
 
-    /// Probes newly found nodes and, if `may_send`, sends every request that is due.
+    /// Verifies that newly found nodes belong to the destination cluster and, if `may_send`, sends
+    /// every request that is due.
     pub fn send(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, may_send: bool) {
         self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
         let Some(fallback) = self.any_live_connection(ctx) else {
@@ -179,8 +180,8 @@ impl RequestSender {
         let is_allowed = match (token, &next.request) {
             (Token::Send(_), _) => is_trusted,
             (_, Request::Topic { .. }) => false,
-            // A node is probed by comparing a known topic. Until one is known, the node must be
-            // used without a probe.
+            // A node's identity is verified by comparing the creation time of a known topic. Until
+            // a topic is known, the node must be used without that check.
             _ => is_trusted || producer.identity(None).is_none(),
         };
         is_allowed.then_some(token)

@@ -95,8 +95,8 @@ impl SendSizer {
             Some(&Failure::Refused(code)) if ServerError { code }.is_too_large() => {
                 self.size.handle_too_large(bytes);
             }
-            // Keep the size. After a connection reset, the search for the server's frame limit must
-            // try the same size again.
+            // Other failures leave the send size unchanged. After a connection reset, the same size
+            // must be tried again to find out whether it exceeds the server's frame limit.
             Some(_) => return,
         }
         self.has_failed = failure.is_some();
