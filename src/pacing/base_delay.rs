@@ -18,26 +18,28 @@ use crate::time::Millis;
 pub(super) const QUEUE_PART: f64 = 0.1;
 /// The lower limit of the target queueing delay on a long path.
 const LEAST_QUEUE: Duration = Duration::from_millis(5);
-/// Replaces `QUEUE_PART` for sends. It is larger because the delay of a send is measured at its
-/// end, when its own bytes have lengthened the queue.
+/// Replaces `POLL_QUEUE_RTT_FRACTION` for sends. It is larger because the delay of a send is
+/// measured at its end, when its own bytes have lengthened the queue.
 const SEND_QUEUE_PART: f64 = 0.4;
 /// The target queueing delay on a short path. It is generous, because there the queue is usually
 /// inside the server, which works more efficiently with large requests.
 const SHORT_PATH_QUEUE: Duration = Duration::from_millis(50);
 /// The time that the transfer of one request's bytes may take. On a distant path it is extended to
-/// `LONGEST_ROUND_TRIPS` round trips, but at most to six times this value.
+/// `MAX_REQUEST_ROUND_TRIPS` round trips, but at most to six times this value.
 const LONGEST_TRANSFER: Duration = Duration::from_secs(1);
 /// A request that lasts this many round trips gains little from being larger. A partition has one
 /// send in flight, so the link is idle for one round trip after each send, which is then about 5 %
 /// of the time.
 pub(super) const LONGEST_ROUND_TRIPS: u32 = 20;
-/// The time between two drains while the path is saturated.
+/// While the path is saturated, the budget is lowered this often for one round, so that the queue
+/// empties and the base delay can be measured again.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(30);
 /// If a drain has measured a longer base delay than before, the path is drained again after this
 /// time, because the measurement may have been an outlier.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The path is drained after this many consecutive congested rounds. A delay that persists although
-/// the budget shrinks may not be caused by our own traffic.
+/// The budget is lowered for one round, to empty the queue and measure the base delay again, after
+/// this many consecutive congested rounds. A delay that persists although the budget shrinks may
+/// not be caused by our own traffic.
 const PATIENT_ROUNDS: u32 = 4;
 
 #[derive(Debug, Default)]
@@ -114,7 +116,8 @@ impl BaseDelay {
         self.congested_rounds = if is_congested { self.congested_rounds + 1 } else { 0 };
     }
 
-    /// Whether the next round should drain the path.
+    /// Whether the next round should lower the budget, so that the queue on the path empties and
+    /// the base delay can be measured again.
     pub fn needs_drain(&self, now: Millis, is_full: bool) -> bool {
         let age = now.since(self.measured_at.unwrap_or(now));
         self.congested_rounds >= PATIENT_ROUNDS

@@ -1,11 +1,11 @@
 //! Decides over how many connections a backlog is read from a distant cluster.
 //!
-//! Each connection carries one range (a read-ahead poll of `RANGE_BYTES`) at a time, so the number
-//! normally follows from the bandwidth-delay product. That number is too low if packet loss keeps
-//! each TCP window far smaller than a range. The symptom is that requests take several round trips
-//! although the link has no queue. This module then runs a *trial* with twice the connections. It
-//! keeps them only if the rate rises, because a saturated link that drops packets instead of
-//! queueing them shows the same symptom.
+//! Each connection carries one range (a read-ahead poll of `READ_AHEAD_POLL_BYTES`) at a time, so
+//! the number normally follows from the bandwidth-delay product. That number is too low if packet
+//! loss keeps each TCP window far smaller than a range. The symptom is that requests take several
+//! round trips although the link has no queue. This module then runs a *trial* with twice the
+//! connections. It keeps them only if the rate rises, because a saturated link that drops packets
+//! instead of queueing them shows the same symptom.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const MOST_PER_SHARD: usize = 256;
 /// Enough connections are opened to carry the bytes of this many round trips at the measured rate,
 /// so that the rate has room to grow.
 const ROUND_TRIPS_PER_RANGE: f64 = 3.0;
-/// Replaces `ROUND_TRIPS_PER_RANGE` during startup, while the rate grows quickly. Connections are
+/// Replaces `ROUND_TRIPS_IN_FLIGHT` during startup, while the rate grows quickly. Connections are
 /// then opened further in advance, because their logins take seconds.
 const ROUND_TRIPS_AT_START: f64 = 6.0;
 /// A trial lasts for this time or for `TRIAL_ROUND_TRIPS` round trips, whichever is longer. New
@@ -30,7 +30,7 @@ const TRIAL: Duration = Duration::from_millis(1500);
 const TRIAL_ROUND_TRIPS: u32 = 16;
 /// A trial succeeds if doubling the connections raises the rate by at least this factor.
 const GAIN: f64 = 1.15;
-/// The time after a failed trial during which no other trial starts.
+/// If doubling the connections has not raised the rate, it is not tried again for this long.
 const HOLD: Duration = Duration::from_secs(30);
 
 /// The measurements of one controller round that determine the number of connections.
@@ -48,7 +48,8 @@ pub(super) struct PathLoad {
     pub shards: usize,
 }
 
-/// Chooses the number of connections. It judges the rate in periods of the length of one trial.
+/// Chooses the number of connections. It measures the rate in periods, and at the end of each may
+/// double the number as a trial, which it undoes if the rate does not rise.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionCount {
     /// The number of connections that the bandwidth-delay product requires.
@@ -59,18 +60,19 @@ pub(super) struct ConnectionCount {
     rate: f64,
     period_ends_at: Millis,
     rate_before_period: f64,
-    /// Whether any round of the current period had `PathLoad::has_queue` set.
+    /// Whether queueing delay was seen during the current period.
     had_queue: bool,
-    /// Whether any round of the current period had `PathLoad::has_slow_requests` set.
+    /// Whether requests took about two round trips or more in any round of the current period.
     had_slow_requests: bool,
-    /// The values from before the current trial, or `None` if no trial is running.
+    /// The values from before the current trial of twice as many connections, or `None` if no trial
+    /// is running.
     before_trial: Option<Baseline>,
     /// No trial starts before this time, because the previous one has failed.
     held_until: Millis,
 }
 
-/// The state before a trial. The trial is judged against `rate`, and a failure restores
-/// `for_losses`.
+/// The state before a trial. The trial is judged against the earlier rate, and a failure restores
+/// the earlier number of connections.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
     for_losses: usize,

@@ -31,11 +31,13 @@ const STARTUP_GROWTH: f64 = 4.0;
 /// rounds without a queue. The first factors are small, because the queue of a saturated link also
 /// runs empty now and then.
 const GROWTH: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
-/// A budget for polls may grow quickly up to this multiple of the bandwidth-delay product, and
-/// beyond it by at most [`SLOW_GROWTH`] per round. TCP's windows limit the rate at that point, and
-/// a budget far ahead of them would flood the link once they have grown.
+/// A budget for polls may grow quickly up to this multiple of the bandwidth-delay product (BDP),
+/// and beyond it by at most [`SLOW_GROWTH`] per round. TCP's windows limit the rate at that point,
+/// and a budget far ahead of them would flood the link once they have grown.
 const FAST_READ_ROUND_TRIPS: f64 = 1.9;
-/// The same multiple for sends. It is larger because BBR paces the packets of each send over time.
+/// A budget for sends may grow quickly up to this multiple of the bandwidth-delay product. It is
+/// larger than for polls, because TCP's BBR congestion control paces the packets of each send over
+/// time.
 const FAST_WRITE_ROUND_TRIPS: f64 = 3.45;
 /// The growth factor per round for a budget that already exceeds what the measured rate justifies.
 const SLOW_GROWTH: f64 = 1.05;
@@ -48,7 +50,8 @@ const RISING_GROWTH: f64 = 1.6;
 /// connections cause.
 const SLOW_DECLINE: f64 = 0.93;
 /// While latency is moderate, the queueing delay cuts a budget for sends by no more than this
-/// factor per round. The delay may come from BBR's own bandwidth probes, which are brief.
+/// factor per round. The delay may come from TCP's BBR congestion control, which briefly sends
+/// faster to test for more bandwidth.
 const GENTLE_CUT: f64 = 0.85;
 /// If the first requests pass with almost no added delay, the link is fast, and the budget jumps to
 /// this size instead of growing round by round.
@@ -68,13 +71,13 @@ const EFFICIENT_BYTES: u64 = 1 << 20;
 /// while the budget is growing during startup.
 const SHORTEST_ROUND: Duration = Duration::from_millis(20);
 /// After a round has found the path saturated, it counts as saturated for this time or for
-/// `FULL_FOR_REQUESTS` times the mean latency of a request, whichever is longer.
+/// `SATURATED_LATENCY_MULTIPLE` times the mean latency of a request, whichever is longer.
 const FULL_FOR: Duration = Duration::from_secs(3);
 const FULL_FOR_REQUESTS: f64 = 6.0;
 /// After a round has measured queueing delay, the path counts as having a recent queue this long.
 const QUEUE_MEMORY: Duration = Duration::from_secs(6);
 /// On a long path with a recent queue, a shard staggers its requests over this many round trips.
-/// See `Grant::spread`.
+/// Requests that began together would also end together, and leave the link idle.
 const SPREAD_ROUND_TRIPS: f64 = 1.3;
 /// A reply below this size may arrive in one burst even over a saturated link, so its timing does
 /// not tell whether the link or the server is the bottleneck.
@@ -87,7 +90,7 @@ enum PacingPhase {
     /// The budget is adjusted to keep the queueing delay near its target.
     Steady,
     /// The budget is lowered to `bytes` for one round, so that the queue empties and the base delay
-    /// can be measured again. See [`BaseDelay`].
+    /// (the delay of an empty path) can be measured again.
     Drain { bytes: u64 },
 }
 
@@ -134,7 +137,7 @@ pub(crate) struct PathController {
     round_lasts_until: Millis,
     /// The measurements of the requests that began in the current round.
     sample: TransferSample,
-    /// See [`TransferReport::finished`].
+    /// The measurements of all requests that ended in the current round, whenever they began.
     finished: TransferSample,
     /// The throughput in the previous round, in bytes per second.
     rate: f64,
@@ -147,7 +150,8 @@ pub(crate) struct PathController {
     base: BaseDelay,
     connections: ConnectionCount,
     shares: ShardShares,
-    /// Until this time, the path counts as having a recent queue. See `QUEUE_MEMORY`.
+    /// Until this time, the path counts as having a recent queue, which makes the budget grow more
+    /// cautiously.
     queue_seen_until: Millis,
     /// Until this time, grants say that the path is saturated.
     full_until: Millis,
@@ -178,7 +182,7 @@ impl PathController {
         }
     }
 
-    /// The budget that applies in the current round. It is lower than `budget` during a drain.
+    /// The budget that applies in the current round, which is lowered during a drain.
     fn current_budget(&self) -> u64 {
         match self.phase {
             PacingPhase::Drain { bytes } => bytes,
@@ -403,7 +407,7 @@ impl PathController {
             // could carry more.
             budget = if outcome.is_bulk() { budget.min(self.budget) } else { self.budget };
         }
-        // Whatever the queueing delay says, keep the latency of requests below `longest_latency`.
+        // Whatever the queueing delay says, keep the latency of requests below its upper limit.
         let headroom = self.base.longest_latency().as_secs_f64() / sample.latency();
         if headroom < 1.0 && outcome.is_bulk() {
             budget.min(in_flight * headroom)

@@ -72,8 +72,9 @@ pub(crate) struct Grant {
     pub round: u32,
     /// The bytes that the shard may have in flight.
     pub bytes: u64,
-    /// Set while the budget is too small to divide, so that the shards must take turns. The shard
-    /// may begin one request each time that this number changes.
+    /// Set while the budget is too small to divide, so that the shards must take turns. It is the
+    /// number of the shard's latest *request permit*: the shard may begin one request each time
+    /// that this number changes.
     pub turn: Option<u32>,
     /// The request size below which the shard does not divide its share any further. When more
     /// feeds compete, they wait for each other instead of making smaller requests.

@@ -38,17 +38,18 @@ pub(super) struct TransferSample {
 /// The measurements and the demand that a shard sends to the controller of a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferReport {
-    /// The round in which the requests of `sample` began.
+    /// The round in which the requests of `begun_in_round` began.
     pub(super) round: u32,
     pub(super) sample: TransferSample,
     /// All requests that have ended since the previous report, whenever they began. A round ends
-    /// before its slowest requests do, so `sample` alone would overstate the rate.
+    /// before its slowest requests do, so `begun_in_round` alone would overstate the rate.
     pub(super) finished: TransferSample,
     /// The mean number of bytes that the shard had in flight when its latest requests began.
     pub(super) in_flight: u64,
-    /// The number of the latest turn that the shard has finished. See `Grant::turn`.
+    /// The number of the latest request permit that the shard has finished with. When the budget is
+    /// too small to divide, a shard needs such a permit for each request.
     pub(super) ended_turn: u32,
-    /// Whether the shard asks for another turn.
+    /// Whether the shard asks for a permit to make one more request.
     pub(super) wants_turn: bool,
 }
 

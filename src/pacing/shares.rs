@@ -2,7 +2,8 @@
 //!
 //! A shard is *active* if the budget has recently limited its requests. The active shards get equal
 //! shares. On a slow link, a share could be smaller than one request. The shards then take turns: a
-//! turn allows one request, and passes to the next waiting shard when that request has ended.
+//! *request permit* allows one request, and passes to the next waiting shard when that request has
+//! ended.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,9 +20,10 @@ struct ShardDemand {
     limited_at: Option<Millis>,
     reported_at: Millis,
     in_flight: u64,
-    /// The number of the latest turn that the shard was given.
+    /// The number of the latest permit for one request that the shard was given.
     turn: u32,
-    /// The number of the latest turn that has ended. The shard holds a turn while the two differ.
+    /// The number of the latest permit whose request has ended. The shard holds a permit while this
+    /// differs from `last_given_permit`.
     ended_turn: u32,
 }
 
@@ -30,14 +32,15 @@ struct ShardDemand {
 pub(super) struct ShardShare {
     /// The budget is divided into this many equal parts, of which the shard gets one.
     pub parts: usize,
-    /// See [`super::Grant::turn`].
+    /// Set while the budget is too small to divide among the shards. The shard may then begin one
+    /// request each time that this number changes.
     pub turn: Option<u32>,
 }
 
 #[derive(Debug)]
 pub(super) struct ShardShares {
     shards: Vec<ShardDemand>,
-    /// The shards that wait for a turn.
+    /// The shards that wait for a permit to make one request, oldest first.
     waiting: VecDeque<u16>,
 }
 
@@ -56,7 +59,8 @@ impl ShardShares {
     }
 
     /// Returns the share of `shard`. An inactive shard gets the share that it would have if all
-    /// shards were active. If that is too small for one request, it must ask for a turn.
+    /// shards were active. If that is too small for one request, it must ask for a permit for each
+    /// request.
     pub fn share(&self, budget: u64, shard: u16) -> ShardShare {
         let demand = self.shards[usize::from(shard)];
         let parts = match demand.limited_at {
@@ -97,8 +101,8 @@ impl ShardShares {
             && demand.limited_at.replace(now).is_none()
     }
 
-    /// Marks a shard as inactive if it neither holds nor awaits a turn, and the budget has not
-    /// limited it for `patience`. Returns whether any shard has become inactive.
+    /// Marks a shard as inactive if it neither holds nor awaits a request permit, and the budget
+    /// has not limited it for `patience`. Returns whether any shard has become inactive.
     pub fn forget_silent_shards(&mut self, now: Millis, patience: Duration) -> bool {
         let active = self.active().count();
         for (number, shard) in (0..).zip(&mut self.shards) {
@@ -112,8 +116,8 @@ impl ShardShares {
         self.active().count() < active
     }
 
-    /// Gives the free turns to the shards that have waited longest. Returns whether any shard has
-    /// received a turn.
+    /// Gives the free permits, each of which allows one request, to the shards that have waited
+    /// longest. Returns whether any shard has received one.
     pub fn give_turns(&mut self, budget: u64) -> bool {
         let most = most_parts(budget);
         if self.active().count() <= most {

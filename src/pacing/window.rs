@@ -55,7 +55,7 @@ pub(crate) struct InFlightWindow {
     bulk_requests: usize,
     /// The feeds that made the latest bulk requests, with one entry for each request.
     recent_feeds: VecDeque<FeedId>,
-    /// The number of different feeds in `recent_feeds`.
+    /// The number of different feeds in `recent_bulk_feeds`.
     distinct_feeds: usize,
     queue: FeedQueue,
     /// The feed that has been taken from the queue, until it begins a request.
@@ -63,22 +63,24 @@ pub(crate) struct InFlightWindow {
     /// The bytes of its allowance that the previous request left unused, because requests consist
     /// of whole batches. The next request may use them, so that the mean size equals the allowance.
     remainder: u64,
-    /// No request begins before this time. See [`Grant::spread`].
+    /// No request begins before this time. Requests are staggered, because otherwise they would all
+    /// end together and leave the link idle.
     next_begin_at: Option<Millis>,
-    /// The number of the latest [`Grant::turn`] that the shard has used or declined.
+    /// The number of the latest request permit that the shard has used or declined. When the budget
+    /// is too small to divide, a shard needs such a permit for each request.
     used_turn: u32,
-    /// The number of the latest turn that the shard has reported as finished.
+    /// The number of the latest request permit that the shard has reported as finished.
     ended_turn: u32,
-    /// Whether the controller has already been told that the shard waits for a turn.
+    /// Whether the controller has already been told that the shard waits for a request permit.
     has_asked_for_turn: bool,
     /// The measurements, not yet reported, of the requests that began in the current round.
     sample: TransferSample,
     /// The measurements of all requests that have ended since the latest report.
     finished: TransferSample,
-    /// For the requests in `finished`, the sum of each one's size multiplied by the bytes in flight
-    /// when it began. `mean_in_flight` is computed from it.
+    /// For the requests in `ended_since_report`, the sum of each one's size multiplied by the bytes
+    /// in flight when it began. `mean_bytes_in_flight` is computed from it.
     weighted_in_flight: f64,
-    /// The latest value for the field `in_flight` of a [`TransferReport`].
+    /// The mean number of bytes in flight that was last reported to the controller.
     mean_in_flight: u64,
     reported_at: Millis,
 }
@@ -156,7 +158,7 @@ impl InFlightWindow {
 
     /// Returns whether the feed may begin a request now. If it may not, it joins the queue. A
     /// request is always admitted if the bytes in flight, including its own, stay below
-    /// `BULK_BYTES`.
+    /// `MIN_BULK_REQUEST_BYTES`.
     pub fn admit(&mut self, feed: FeedId, wanted_bytes: u64) -> bool {
         let is_next = self.queue.is_empty() || self.turn_of == Some(feed);
         if (is_next && self.has_room()) || self.in_flight.saturating_add(wanted_bytes) < BULK_BYTES
@@ -253,7 +255,8 @@ impl InFlightWindow {
         }
     }
 
-    /// Like [`InFlightWindow::handle_first_byte`], for a caller that has measured the delay.
+    /// Records the time until the first byte of a poll's reply, which the caller has measured
+    /// itself.
     pub fn handle_delay(&mut self, number: u64, delay: Duration) {
         self.requests.entry(number).and_modify(|request| request.delay = Some(delay));
     }
@@ -334,7 +337,7 @@ impl InFlightWindow {
 
     /// Returns the report for the controller, if one is due. Call it after
     /// [`InFlightWindow::poll_turn`] has returned `None`. While the budget limits nothing, no
-    /// report is sent until `SMALLEST_REQUEST` bytes have been transferred.
+    /// report is sent until `MIN_REQUEST_BYTES` bytes have been transferred.
     pub fn poll_report(&mut self, now: Millis) -> Option<TransferReport> {
         // The controller sends grants only in response to reports, and those stop when a backlog
         // has been copied. The window must therefore clear the outdated saturation flags itself.
@@ -342,7 +345,8 @@ impl InFlightWindow {
             self.grant.is_link_full = false;
             self.grant.is_full &= self.bulk_requests > 0 || !self.queue.is_empty();
         }
-        // A turn that no feed has taken counts as used, so that it passes to the next shard.
+        // A request permit that no feed has taken counts as used, so that it passes to the next
+        // shard.
         self.used_turn = self.grant.turn.unwrap_or(self.used_turn);
         let is_between_turns = self.in_flight < BULK_BYTES || self.used_turn == self.ended_turn;
         let ends_turn = is_between_turns && self.used_turn != self.ended_turn;
@@ -364,7 +368,8 @@ impl InFlightWindow {
         if ends_turn {
             self.ended_turn = self.used_turn;
         }
-        // Ask for a turn only once, because the controller remembers which shards are waiting.
+        // Ask for a request permit only once, because the controller remembers which shards are
+        // waiting.
         let is_new_wish = wants_turn && !std::mem::replace(&mut self.has_asked_for_turn, true);
         self.reported_at = now;
         Some(TransferReport {

@@ -74,8 +74,8 @@ pub(crate) enum Input {
     AddRouted(Box<RoutedSpec>),
     /// Start this Postgres capture. Only other programs send this; the daemon uses `AddRouted`.
     AddCapture(Box<CaptureSpec>),
-    /// Give up the batches that a capture cannot deliver. [`ShardMessage::CommandAnswered`]
-    /// reports the result with the same `order`.
+    /// Give up the batches that a Postgres capture cannot deliver, as an operator has asked.
+    /// [`ShardMessage::CommandAnswered`] reports the result with the same `order`.
     Abandon { feed: FeedId, order: u64, range: Abandon },
     /// Start or cancel the copy of a table, as an operator has asked.
     Snapshot(SnapshotOrder),
@@ -93,7 +93,8 @@ pub(crate) enum Input {
     OversizePermitGranted { feed: FeedId },
     /// Any other message for one mirror feed, such as a changed rate limit.
     Mirror(FeedId, MirrorEvent),
-    /// News about the idle partitions of this mirror, for the watches that poll on their behalf.
+    /// News about the idle partitions of this mirror. It goes to the *watches*, which check a topic
+    /// for new messages once for all its idle partitions.
     Idle(SourceKey, IdleEvent),
     /// How many bytes this shard may now have in flight to or from one cluster.
     Grant(Box<(PathKey, Grant)>),
@@ -108,7 +109,8 @@ pub(crate) enum Input {
     /// state file, and a later feed of the same partition or replication slot continues from it.
     Release(FeedId),
     /// The daemon's lease has expired for these sources. Close their connections to Iggy, and keep
-    /// them closed until the next `Fence`. The driver puts this first in a step.
+    /// them closed until the next `Fence`. The driver passes this before the other inputs, so that
+    /// none of them causes a send.
     Fence(BTreeSet<SourceKey>),
     /// Let every feed finish its sends and save, then reply with [`ShardMessage::Drained`].
     Drain,

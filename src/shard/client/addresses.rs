@@ -44,7 +44,8 @@ impl Addresses {
         self.advertised.keys().copied()
     }
 
-    /// The first candidate for `replica` that has not failed lately.
+    /// Returns the first of the possible addresses of `replica` that has not failed lately. `home`
+    /// is the server at which the client logged in.
     pub fn find(
         &mut self,
         now: Millis,
@@ -60,8 +61,8 @@ impl Addresses {
         list.front().cloned()
     }
 
-    /// Moves on to the next candidate, because the node at `address` has denied being the primary.
-    /// Either it is not `replica`, or it has not yet learned of its role.
+    /// Moves on to the next possible address of `replica`, because the node at `address` has denied
+    /// being the primary. Either it is not `replica`, or it has not yet learned of its role.
     pub fn handle_denial(&mut self, replica: u8, address: &Arc<str>) {
         let list = self.candidates.get_mut(&replica);
         if let Some(list) = list.filter(|list| list.front() == Some(address)) {

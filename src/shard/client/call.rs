@@ -2,13 +2,13 @@
 //!
 //! | answer | next |
 //! |---|---|
-//! | 57 to a write | the outcome is unknown: the identical frame again |
-//! | 89 to a call for a partition | ask for the route, and again at the primary |
-//! | 88 | again, with a new number |
-//! | 90 | back-pressure: again at the same node, after a pause or once another poll has ended |
-//! | 58, 11001, any other 89 | reported as 58, unless the outcome is unknown: then again |
-//! | 85 | reported as 57 |
-//! | 30, 40, 14001 | reported as 40 |
+//! | 57 (unknown outcome) to a write | send the identical frame again |
+//! | 89 (not the primary) to a call for a partition | look up the primary, and retry there |
+//! | 88 (busy) | retry with a new request number |
+//! | 90 (too many polls) | retry at the same node, after a pause or once another poll has ended |
+//! | 58, 11001, any other 89 | report 58 (not accepted), but retry if the outcome is unknown |
+//! | 85 (request too old) | report 57 (unknown outcome) |
+//! | 30, 40, 14001 | report 40 (unauthenticated) |
 //!
 //! Retries stop at the request's timeout. Once an attempt of a write has an unknown outcome, only a
 //! reply that the server marks as committed resolves it. If the call ends in any other way, the
@@ -45,8 +45,8 @@ pub(super) struct RoutedCall {
     request: CallRequest,
     reply_limit: u32,
     timeout: Duration,
-    /// The partition, if the call must go to its primary. A balanced send names partition 0 until
-    /// its real partition is chosen.
+    /// The partition, if the call must go to its primary. A balanced send, which may go to any
+    /// partition, names partition 0 until its real partition is chosen.
     pub partition: Option<TopicPartition>,
     /// The node to which the latest attempt went.
     pub primary: Option<Primary>,
@@ -62,7 +62,7 @@ pub(super) struct RoutedCall {
     /// For a write, the bytes of the latest attempt, which are sent again unchanged if its outcome
     /// is unknown.
     frame: Option<Outgoing>,
-    /// An earlier attempt may have been executed, and no reply has settled that.
+    /// An earlier attempt may have been executed, and no reply has shown whether it was.
     is_unknown: bool,
 }
 
@@ -148,8 +148,8 @@ impl RoutedCall {
         }
     }
 
-    /// Prepares the next attempt. Returns its request number, its bytes, and the record for the
-    /// socket to keep.
+    /// Prepares the next attempt. Returns its request number, its bytes, and the entry that the
+    /// socket keeps until the reply arrives.
     pub fn attempt(
         &mut self,
         ticket: Ticket,
@@ -226,7 +226,7 @@ impl RoutedCall {
         RetryDecision::Retry
     }
 
-    /// Delays the next attempt, twice as long as the previous one.
+    /// Schedules the next attempt. The delay doubles with each retry, up to a limit.
     pub fn pause(&mut self, now: Millis) {
         let pause = (FIRST_PAUSE * (1 << self.retries.min(8))).min(LONGEST_PAUSE);
         self.retry_at = now + pause;

@@ -319,8 +319,8 @@ impl CallRouter {
         }
     }
 
-    /// Treats every call that waits for this partition's route as if the server had refused it with
-    /// `error`.
+    /// Treats every call that waits to learn this partition's primary as if the server had refused
+    /// it with `error`.
     fn refuse_waiting(
         &mut self,
         now: Millis,

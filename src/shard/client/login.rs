@@ -1,4 +1,5 @@
-//! Logs in, finds out which dialect the server speaks, and numbers the requests.
+//! Logs in, finds out which protocol version (*dialect*) the server speaks, and numbers the
+//! requests.
 //!
 //! On server 0.9, a session ends with its socket. On 0.10 it outlives its sockets: the client
 //! chooses an id and a secret and logs in once. It then *binds* each further socket to the session
@@ -41,7 +42,7 @@ pub(crate) struct SessionCache(Rc<RefCell<CachedSessions>>);
 
 #[derive(Default)]
 struct CachedSessions {
-    /// The dialect to try first.
+    /// The protocol version to try first at the next login.
     dialect: Dialect,
     /// Sessions that were not logged out. A new client takes one over, and an ending client adds at
     /// most one.
@@ -52,15 +53,15 @@ struct CachedSessions {
 struct SessionIdentity {
     client: u128,
     secret: Zeroizing<BindSecret>,
-    /// The random stamp of the login request. A repeated login has the same stamp, so that the
-    /// server recognizes it.
+    /// The random number that identifies the login request. A repeated login has the same number,
+    /// so that the server recognizes it.
     stamp: u128,
     /// The session id from the server, or 0 until a login has been answered.
     session: u64,
     /// A login was written, so the server may have a session.
     is_sent: bool,
-    /// The newest metadata operation that this client has seen committed. A node accepts a bind
-    /// only when it has caught up to there.
+    /// The newest metadata operation that this client has seen committed. A node lets a further
+    /// socket join the session only when it has applied that operation.
     watermark: u64,
     next_write: u64,
     next_read: u64,
@@ -131,7 +132,7 @@ impl LoginState {
         self.dialect == Dialect::V010 && self.identity.is_sent
     }
 
-    /// Whether the next handshake binds a session instead of logging in.
+    /// Whether the next handshake joins the socket to the existing session instead of logging in.
     pub fn can_bind(&self) -> bool {
         self.dialect == Dialect::V010 && self.identity.session != 0
     }
@@ -144,14 +145,14 @@ impl LoginState {
         Envelope { client: *client, session: *session, number: std::mem::replace(next, *next + 1) }
     }
 
-    /// Returns a new random stamp, which server 0.10 requires in a logout and in a change of
-    /// metadata.
+    /// Returns a new random number (a *stamp*), which server 0.10 requires to identify a logout and
+    /// a change of metadata.
     pub fn stamp(&mut self) -> u128 {
         u128::from_le_bytes(random(&mut self.entropy)) | 1
     }
 
     /// Returns the request number and the bytes of the first request on a socket: a login, whose
-    /// number is 0, or a bind.
+    /// number is 0, or a *bind*, which joins the socket to the existing session.
     pub fn handshake(
         &mut self,
         credentials: &config::Credentials,
@@ -180,15 +181,17 @@ impl LoginState {
     }
 
     /// Forgets the session after a handshake went unanswered, so that the next one is a login. A
-    /// bind would never be answered if the cluster was replaced, because the new one waits to reach
-    /// our watermark, or if it now runs server 0.9.
+    /// request to join the old session would never be answered by server 0.9. Nor would a replaced
+    /// cluster answer it, because that waits for the last metadata operation that we saw in the old
+    /// one.
     pub fn handle_silence(&mut self) {
         if self.identity.session != 0 {
             self.forget_session();
         }
     }
 
-    /// Advances the watermark by the reply to a login or to a change of metadata.
+    /// Records the newest committed metadata operation, which the reply to a login or to a change
+    /// of metadata names.
     pub fn advance_watermark(&mut self, reply: &ReplyHeader) {
         self.identity.watermark = self.identity.watermark.max(reply.commit);
     }

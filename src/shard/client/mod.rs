@@ -66,7 +66,7 @@ const OWN_REPLY_LIMIT: u32 = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SocketId(u64);
 
-/// The progress that the kernel has made on a socket. The host's reads and writes do not show it,
+/// The progress that the kernel has made on a socket. The driver's reads and writes do not show it,
 /// because the kernel buffers both.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SocketProgress {
@@ -78,7 +78,8 @@ pub(crate) struct SocketProgress {
     pub received_at: Option<Millis>,
 }
 
-/// What the client asks of its host.
+/// The I/O that the client asks of its host, which is the driver or the simulator, and the events
+/// that it reports.
 #[derive(Debug)]
 pub(crate) enum ClientOutput {
     /// Connect to `address` within `connect_timeout`. Then write the frame from
@@ -153,8 +154,8 @@ enum ClientPhase {
         cause: ConnFailure,
         until: Millis,
     },
-    /// Waiting for the host to close the sockets. Until then the kernel may refer to the buffers of
-    /// requests, so their failure is not reported yet (I3).
+    /// Waiting for the driver to close the sockets. Until then the kernel may refer to the buffers
+    /// of requests, so their failure is not reported yet (I3).
     Closing(ConnFailure),
     Ended,
 }
@@ -209,7 +210,8 @@ impl Client {
         self.call(now, ticket, management::Call::Plain(request.clone()), reply_limit, timeout);
     }
 
-    /// Like [`Client::request`]. It takes any call, such as one about consumer groups.
+    /// Sends any kind of call, such as one about consumer groups. It ends in one [`Input::Replied`]
+    /// with this ticket.
     pub fn call(
         &mut self,
         now: Millis,
@@ -316,8 +318,8 @@ impl Client {
     }
 
     /// Whether the next [`Client::handshake`] makes the server hash a password. That is slow, so
-    /// the host must first wait for its turn ([`pacer`]). Logging in with a token, or joining an
-    /// existing session, is cheap.
+    /// the caller must first wait until [`pacer`] allows another login at that node. Logging in
+    /// with a token, or joining an existing session, is cheap.
     pub fn needs_turn(&self, credentials: &Credentials) -> bool {
         matches!(credentials, Credentials::Password { .. }) && !self.pool.login.can_bind()
     }
@@ -368,7 +370,7 @@ impl Client {
         body
     }
 
-    /// If the body that comes next answers a poll, returns the position of its first record.
+    /// If the body that comes next answers a poll, returns the byte position of its first record.
     pub fn records_at(&self, socket: SocketId) -> Option<usize> {
         self.pool.records_at(socket)
     }
@@ -387,8 +389,8 @@ impl Client {
         self.advance(now);
     }
 
-    /// Like [`Client::handle_body`], for a poll reply that the host has verified while reading it.
-    /// The result of that scan leaves the client together with the reply.
+    /// Like [`Client::handle_body`], for a poll reply whose checksums the driver has verified while
+    /// reading it. The result is attached to the reply, so that the feed need not verify it again.
     pub fn handle_scanned_body(
         &mut self,
         now: Millis,
@@ -516,8 +518,8 @@ impl Client {
         }
     }
 
-    /// Moves the client one phase closer to its end. If it is already ending, the earlier cause is
-    /// kept.
+    /// Starts to shut the client down: it logs out if it can, and otherwise closes the sockets. If
+    /// it is already ending, the earlier cause is kept.
     fn end(&mut self, now: Millis, cause: ConnFailure) {
         let is_dialling = match std::mem::replace(&mut self.phase, ClientPhase::Ended) {
             ClientPhase::Ended => return,

@@ -28,7 +28,8 @@ pub(crate) enum LoginTurn {
     NodeIsSilent,
 }
 
-/// The logins to one node, at most one for each connection (I5).
+/// The waiting and running password logins to one node. The queue is bounded (I5), because each
+/// connection has at most one login.
 pub(crate) struct LoginPacer<T> {
     waiting: VecDeque<T>,
     in_flight: Vec<T>,

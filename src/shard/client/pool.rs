@@ -69,7 +69,7 @@ pub(super) struct SocketPool {
     sockets: BTreeMap<SocketId, OpenSocket>,
     /// The connection attempts in progress, by the id of the socket that each is opening.
     dials: BTreeMap<SocketId, DialAttempt>,
-    /// Sockets that were reset and that the host has not closed yet.
+    /// Sockets that were reset and that the driver has not closed yet.
     closing: BTreeSet<SocketId>,
     last_id: u64,
 }
@@ -128,8 +128,8 @@ impl SocketPool {
         }
     }
 
-    /// Sends a request that has no body, such as a ping. Such a request is encoded alike in both
-    /// dialects.
+    /// Sends a request that has no body, such as a ping. Such a request is encoded alike for
+    /// servers 0.9 and 0.10.
     pub fn send_read(
         &mut self,
         socket: SocketId,
@@ -152,7 +152,7 @@ impl SocketPool {
         self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::Waited(id, waited)));
     }
 
-    /// Whether anything but a ping or a wait is in flight on the socket.
+    /// Whether anything but a ping or a long poll is in flight on the socket.
     pub fn is_busy(&self, socket: SocketId) -> bool {
         self.sockets.get(&socket).is_some_and(OpenSocket::is_busy)
     }
@@ -182,7 +182,7 @@ impl SocketPool {
         ids.into_iter().filter(|id| Some(*id) != kept).for_each(|id| self.reset(id));
     }
 
-    /// Whether the host has closed every socket.
+    /// Whether the driver has closed every socket.
     pub fn is_closed(&self) -> bool {
         self.sockets.is_empty() && self.dials.is_empty() && self.closing.is_empty()
     }
@@ -356,7 +356,8 @@ impl SocketPool {
         due.into_iter().for_each(|socket| self.watch(now, socket));
     }
 
-    /// Fails, repeats or pings for the overdue requests of one socket.
+    /// Checks the deadlines of one socket. An overdue request fails or is sent again, and a silent
+    /// socket is pinged or closed.
     fn watch(&mut self, now: Millis, socket: SocketId) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
         let overdue = open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping);
@@ -399,7 +400,8 @@ impl SocketPool {
 }
 
 /// The most times that the handshake is repeated at one address. There are three reasons to repeat
-/// it: the old session is gone, the server speaks the other dialect, or the client id is used up.
+/// it: the old session is gone, the server speaks the other protocol version, or the client id is
+/// used up.
 const MAX_HANDSHAKE_REPEATS: u32 = 3;
 
 /// How far the latest handshake has come.

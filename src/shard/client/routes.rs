@@ -23,9 +23,11 @@ use crate::iggy_wire::{Request, WireError};
 use crate::shard::event::ConnFailure;
 use crate::time::Millis;
 
-/// The most routes that are cached. When the cache is full, it is emptied.
+/// The most partitions whose primary node (their *route*) is cached. When the cache is full, it is
+/// emptied.
 const MAX_ROUTES: usize = 1 << 17;
-/// How long a topic's partition count is used for balanced sends.
+/// How long a topic's partition count is cached for balanced sends, which go to its partitions
+/// round-robin.
 const PARTITION_COUNT_LIFETIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +67,8 @@ struct RouteEntry {
     answered_at: Millis,
     /// The node that has denied being the primary since the latest answer.
     denied_by: Option<Primary>,
-    /// The latest query went to the node in `denied_by`, so the next one goes to another.
+    /// The latest query went to the node that denied being the primary, so the next one goes to
+    /// another.
     asked_refusing_node: bool,
     /// How often the route has been marked stale since it last changed. This selects the node to
     /// ask next.
@@ -225,14 +228,14 @@ impl Routes {
         }
     }
 
-    /// Drops the route of a partition that the caller knows to be gone, so that a new incarnation
-    /// is accepted.
+    /// Drops the route of a partition that the caller knows to be gone, so that the route of a
+    /// recreated topic is accepted.
     pub fn forget(&mut self, partition: &TopicPartition) {
         self.entries.remove(partition);
     }
 
     /// Records the answer to a query for a route, or `None` if the query failed. Returns true if
-    /// the partition has a new incarnation.
+    /// the partition was deleted and created again since the previous answer.
     pub fn handle_route(
         &mut self,
         now: Millis,

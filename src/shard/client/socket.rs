@@ -148,7 +148,7 @@ impl PendingRequest {
     }
 
     /// Creates a long poll, of whose reply only the first `kept` bytes are read. The server answers
-    /// later requests meanwhile, so it counts as overtaken from the start.
+    /// later requests meanwhile, so their replies never restart its timeout.
     pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> PendingRequest {
         PendingRequest {
             is_overtaken: true,
@@ -199,7 +199,7 @@ impl OpenSocket {
         self.pending_requests.len()
     }
 
-    /// Whether anything but a ping or a wait is in flight.
+    /// Whether anything but a ping or a long poll is in flight.
     pub fn is_busy(&self) -> bool {
         self.pending_requests.values().any(|pending| {
             !matches!(pending.recipient, ReplyRecipient::Ping | ReplyRecipient::Wait(_))
@@ -316,8 +316,8 @@ impl OpenSocket {
     }
 
     /// The number of the oldest unanswered read, if it has been written completely. Sends and reads
-    /// are numbered separately, so this is the only read that an answered send is known to have
-    /// overtaken.
+    /// are numbered separately, so this is the only read that is known to be older than a send
+    /// which has just been answered.
     fn oldest_read(&self) -> Option<u64> {
         let is_read = |pending: &PendingRequest| {
             !pending.is_send() && !matches!(pending.recipient, ReplyRecipient::Wait(_))
@@ -327,9 +327,9 @@ impl OpenSocket {
         matches!(pending.stage, WriteProgress::Waiting(_)).then_some(*number)
     }
 
-    /// Marks the unanswered reads up to `number` as overtaken. Their timeout starts once more, and
-    /// from then on only their own bytes restart it. Otherwise steady traffic would hide a reply
-    /// that never comes.
+    /// Marks the unanswered reads up to `number` as overtaken, which means that a later request was
+    /// answered first. Their timeout starts once more, and from then on only their own bytes
+    /// restart it. Otherwise steady traffic would hide a reply that never comes.
     fn overtake(&mut self, number: u64) {
         for (_, pending) in self.pending_requests.range_mut(..=number) {
             if !pending.is_send() && !pending.is_overtaken {
@@ -352,8 +352,9 @@ impl OpenSocket {
             pending.deadline(heard).is_none_or(|at| at > now)
                 || found.handle_overdue(*number, pending)
         });
-        // A frame can outlive its request, as a second copy does. If writing it is stuck, no
-        // request's deadline would notice, so end the socket here.
+        // A frame may still be being written after its request has ended, for example if it is a
+        // resent copy. If writing it is stuck, no request's deadline would notice, so end the
+        // socket here.
         let is_timed =
             |pending: &PendingRequest| matches!(pending.stage, WriteProgress::Writing(_));
         let is_stuck = self.is_writing && heard.max(self.last_written_at) + ping_timeout <= now;

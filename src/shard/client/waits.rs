@@ -25,7 +25,8 @@ use crate::shard::event::Failure;
 use crate::shard::wait::{Finding, Wait, WaitId, Waited};
 use crate::time::Millis;
 
-/// The byte limit of a whole fetch. It leaves every target room for its own limit.
+/// The byte limit of a whole fetch. It is large enough that each partition in the fetch can use its
+/// own limit.
 const FETCH_BYTES: u32 = 1 << 20;
 
 #[derive(Default)]
@@ -36,25 +37,27 @@ pub(super) struct LongPolls {
 struct Fetches {
     topic: TopicName,
     partitions: Vec<u32>,
-    /// An empty reply after this time shows that the server waited in vain. It is a little before
-    /// the requested time, because the server's clock may run faster.
+    /// An empty reply after this time shows that the server waited for the full time and no message
+    /// arrived. It is a little before the requested time, because the server's clock may run
+    /// faster.
     waited_at: Millis,
     /// The node of each unanswered fetch, by request number.
     in_flight: BTreeMap<u64, Primary>,
 }
 
 impl LongPolls {
-    /// Fails every wait, because the client ends. The fetches are cancelled, so that the logout
-    /// does not queue behind them.
+    /// Fails every long poll, because the client ends. Their fetch requests are cancelled, so that
+    /// the logout does not queue behind them.
     pub fn abandon(mut self, pool: &mut SocketPool) {
         while let Some(&id) = self.waits.keys().next() {
             self.finish(id, Err(Failure::Lost), pool);
         }
     }
 
-    /// Sends the fetches of a wait. If the primary of a partition is not connected, the wait ends
-    /// at once with a refusal for that partition. The feed then polls it, which finds the route and
-    /// notices if the topic was replaced meanwhile.
+    /// Starts a long poll, by sending a fetch request to each primary of its partitions. If the
+    /// primary of a partition is not connected, the long poll ends at once with a refusal for that
+    /// partition. The feed then polls it, which finds the route and notices if the topic was
+    /// replaced meanwhile.
     pub fn start(
         &mut self,
         now: Millis,
@@ -106,7 +109,7 @@ impl LongPolls {
         Ok(())
     }
 
-    /// Cancels the fetches of a wait without reporting a result. Returns false if the wait had
+    /// Cancels the requests of a long poll without reporting a result. Returns false if it had
     /// already ended.
     pub fn cancel(&mut self, id: WaitId, pool: &mut SocketPool) -> bool {
         let Some(fetches) = self.waits.remove(&id) else { return false };
@@ -122,7 +125,8 @@ impl LongPolls {
         }
     }
 
-    /// Ends one wait with a fetch on this socket, so that the server has room for a poll.
+    /// Cancels one long poll on this socket, so that the server, which limits its concurrent polls,
+    /// has room for an ordinary one.
     pub fn cancel_one_for_poll(&mut self, socket: SocketId, pool: &mut SocketPool) {
         let is_there =
             |fetches: &Fetches| fetches.in_flight.values().any(|primary| primary.socket == socket);

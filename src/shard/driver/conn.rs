@@ -72,14 +72,15 @@ pub(super) struct ConnState {
     sockets: RefCell<BTreeMap<SocketId, Rc<SocketHandle>>>,
     /// The instant from which the client's [`Millis`] count.
     start: Instant,
-    /// When the timer task will wake by itself. If a deadline moves before that, `timer` wakes it.
+    /// When the timer task will wake by itself. If a deadline moves before that, `timer_waker`
+    /// wakes it.
     alarm_at: Cell<Millis>,
     timer: RefCell<Option<Waker>>,
     /// When the timer task next reads the kernel's counters of the sockets, or `None` while they
     /// are idle.
     next_meter_read: Cell<Option<Millis>>,
-    /// Whether large poll replies are verified while they arrive. See
-    /// [`crate::shard::event::Output::ScanPolls`].
+    /// Whether the checksums of large poll replies are verified while they arrive, when their bytes
+    /// are still in the CPU's cache.
     pub(super) scans_polls: Cell<bool>,
     strays: Cell<u64>,
     log: RefCell<LogLimit>,
@@ -142,7 +143,7 @@ impl Conn {
         self.shared.drive(|client, now| client.request(now, ticket, request, reply_limit, timeout));
     }
 
-    /// Like [`Conn::request`]. It takes any call, such as one about consumer groups.
+    /// Sends any kind of call, such as one about consumer groups. Its result arrives as an event.
     pub(super) fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
         self.shared.drive(|client, now| client.call(now, ticket, call, reply_limit, timeout));
     }
@@ -164,7 +165,8 @@ impl Conn {
         self.shared.scans_polls.set(true);
     }
 
-    /// Closes the connection. See [`crate::shard::event::Command::Close`].
+    /// Closes the connection. Its outstanding requests fail as lost, and an event then reports that
+    /// it is down.
     pub fn close(&self) {
         self.shared.drive(Client::close);
     }
@@ -186,7 +188,8 @@ impl Conn {
 }
 
 impl ConnState {
-    /// Calls the client, and performs the outputs that follow.
+    /// Calls the client's state machine, and then starts the I/O and queues the events that it asks
+    /// for.
     pub(super) fn drive<T>(self: &Rc<Self>, call: impl FnOnce(&mut Client, Millis) -> T) -> T {
         let mut client = self.client.borrow_mut();
         let result = call(&mut client, self.now());

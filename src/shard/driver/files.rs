@@ -40,7 +40,7 @@ use crate::statefile::{StateFiles, control};
 const MAX_FILE_LEN: u64 = 1 << 30;
 
 /// A state directory and whether it supports `O_DIRECT`. There is one per daemon, so that the
-/// fallback is logged once.
+/// fallback to buffered writes is logged only once.
 #[derive(Debug)]
 pub struct StateDir {
     path: PathBuf,
@@ -144,8 +144,9 @@ pub(crate) fn read_state_files_of(
     Ok(files)
 }
 
-/// Makes the found files durable. A process that was killed during a save may have left a file that
-/// is visible but would not survive a power loss. Blocks.
+/// Flushes the state files that were found at start-up, and their directory, to disk. A process
+/// that was killed during a save may have left a file that is visible but would not survive a power
+/// loss. Blocks.
 pub fn settle(dir: &Path, found: &[FoundFile]) -> io::Result<()> {
     let files = found.iter().filter(|file| file.state.is_ok()).map(|file| Path::new(&file.file));
     files.chain([dir]).try_for_each(|path| fs::File::open(path)?.sync_all())

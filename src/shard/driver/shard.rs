@@ -91,7 +91,8 @@ pub struct ShardStart<In = ToShard, Out = FromShard> {
 /// What the event loop calls in its pipeline. It is a trait so that a test can run the loop with a
 /// stand-in.
 pub(crate) trait Decider {
-    /// See [`Pipeline::advance`].
+    /// Handles the inputs, lets the feeds run, and appends their outputs to `out`. Returns when the
+    /// next call is needed if no input comes first.
     fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake;
     /// Fills in the part of the status that the driver does not know.
     fn report(&mut self, now: Now, status: &mut ShardStatus);
@@ -304,7 +305,8 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 ShardCommand::AddRouted(spec, worker) => {
                     self.workers.extend(worker.map(|worker| (spec.id, worker)));
                     self.events.push_input(Input::AddRouted(spec));
-                    // Status has no counters for the source until its first report.
+                    // Report at once, because status has no counters for the source until its first
+                    // report.
                     self.next_report_at = Millis(0);
                 }
                 ShardCommand::Cluster(key, plan) => {

@@ -104,8 +104,8 @@ impl Budget {
         self.has_freed = true;
     }
 
-    /// The bytes that are reserved, buffered or lent. An oversize permit can take this above the
-    /// limit.
+    /// The bytes that are reserved for polls, buffered, or allocated for the replies to lookups. An
+    /// oversize permit can take this above the limit.
     pub fn held(&self) -> u64 {
         self.poll_bytes + self.oversize_bytes + self.reserve.lent()
     }
@@ -136,7 +136,7 @@ impl Budget {
         bytes.min(self.poll_limit().saturating_sub(self.poll_bytes + ahead.share))
     }
 
-    /// Queues the feed whose turn it is for `bytes` that it could not reserve.
+    /// Puts the current feed in the queue for memory, because it could not reserve `bytes`.
     pub(crate) fn wait_for(&mut self, reservation: &Reservation, bytes: u64) {
         let share = bytes.min(FEED_SHARE.saturating_sub(reservation.bytes_within_limit()));
         self.fair_queue.wait(MemoryClaim { share, pool: bytes - share });
@@ -157,8 +157,9 @@ impl Budget {
         FEED_SHARE + self.pool
     }
 
-    /// Reserves `bytes` for a poll, and returns false if they are not available. See
-    /// [`Budget::available`] for `is_destination_moving`.
+    /// Reserves `bytes` for a poll, and returns false if they are not available. Unless
+    /// `is_destination_moving` says that its destination accepts sends, the feed may use only its
+    /// own share.
     pub fn reserve(
         &mut self,
         reservation: &mut Reservation,

@@ -69,8 +69,9 @@ impl BufferWaitQueue {
         self.feeds.front().map(|(feed, _)| *feed)
     }
 
-    /// Call this after the turn of the first feed, with that feed's state. Returns false if the
-    /// feed is still waiting, so that the feeds behind it must wait too.
+    /// Removes the first feed from the queue if it no longer waits, or suspends a stalled queue.
+    /// Call this after that feed's turn, with its state. Returns false if the feed is still
+    /// waiting, so that the feeds behind it must wait too.
     pub(super) fn advance(&mut self, now: Millis, front: Option<&BufferWait>) -> bool {
         let since = front.filter(|wait| wait.is_queued).and_then(|wait| wait.queued_since);
         if self.feeds.front().map(|(_, since)| *since) != since {
@@ -95,7 +96,7 @@ pub(crate) struct BufferWait {
 }
 
 impl BufferWait {
-    /// Starts a turn. A feed keeps its position in the queue only if it asks to wait again in every
+    /// Starts a turn. A feed keeps its place in the queue only if it asks to wait again in every
     /// turn.
     pub fn begin_turn(&mut self) {
         self.queued_since.take_if(|_| !self.is_queued);

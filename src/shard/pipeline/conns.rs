@@ -107,7 +107,8 @@ pub struct Slot {
     pub feeds: Vec<FeedId>,
     /// Feeds that send queries here but are assigned to another slot.
     pub visitors: Vec<FeedId>,
-    /// For a pooled slot, the time until which it stays open without a feed.
+    /// For a slot in the read pool (the connections for reading ahead), the time until which it
+    /// stays open without a feed.
     pooled_until: Option<Millis>,
     /// The number of requests that await their reply.
     pub(crate) in_flight: u32,
@@ -151,7 +152,7 @@ pub struct Conns {
     /// The ticket of the reply that is being delivered to a feed.
     answered: Option<Ticket>,
     pub(crate) paths: PacedPaths,
-    /// The pings of [`Conns::ping_before_poll`] that are in flight.
+    /// The pings in flight that were sent just before a poll to measure the network's delay.
     pings: BTreeSet<Ticket>,
 }
 
@@ -174,7 +175,8 @@ impl Conns {
         conn_of(index)
     }
 
-    /// Lends a feed a slot for questions to another node. An existing slot to that node is reused.
+    /// Gives a feed temporary use of a slot, for queries to a node other than the one that it polls
+    /// or sends to. An existing slot to that node is reused.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
         let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
         let index = known.unwrap_or_else(|| self.vacant_slot(&options, now, backoff));
@@ -201,8 +203,8 @@ impl Conns {
         self.slots[conn.0 as usize].pooled_until = Some(until);
     }
 
-    /// Gives up a pooled slot that has not logged in yet. Its login may still be waiting for its
-    /// turn, and is then never sent.
+    /// Gives up a connection for reading ahead that has not logged in yet. Its login may still be
+    /// queued behind other logins, and is then never sent.
     pub(crate) fn cancel_pooled_dial(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         let slot = &mut self.slots[conn.0 as usize];
         if slot.is_joining_pool() && slot.feeds.is_empty() && slot.visitors.is_empty() {
@@ -213,7 +215,7 @@ impl Conns {
         }
     }
 
-    /// The pooled slots of a source.
+    /// The slots of a source's read pool, which serve the polls that read ahead.
     pub(crate) fn pooled(&self, source: &SourceKey) -> impl Iterator<Item = ConnId> {
         let is_pooled = |conn: &ConnId| self.slot(*conn).pooled_until.is_some();
         self.of_source(source, Side::Upstream).filter(is_pooled)
@@ -267,7 +269,8 @@ impl Conns {
         self.waiting.values().any(|(_, waiter)| waiter.feed == feed)
     }
 
-    /// Releases every slot that a feed uses or visits.
+    /// Releases every slot that a feed holds, whether for its polls and sends or for queries to
+    /// other nodes.
     pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Output>) {
         (0..self.slots.len()).for_each(|index| self.release_slot(feed, conn_of(index), out));
         self.end_visits(feed, out);
@@ -290,7 +293,8 @@ impl Conns {
         are_down
     }
 
-    /// Closes the slots of these sources, and dials none of them until the next call.
+    /// Closes the slots of these sources, whose lease in etcd has expired, and dials none of them
+    /// until the next call.
     pub(super) fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Output>) {
         sources.iter().for_each(|source| _ = self.close_source(source, out));
         self.fenced = sources;
@@ -305,7 +309,7 @@ impl Conns {
         }
     }
 
-    /// Ends all of a feed's visits.
+    /// Releases the slots that a feed held only to query other nodes.
     pub(crate) fn end_visits(&mut self, feed: FeedId, out: &mut Vec<Output>) {
         for index in 0..self.slots.len() {
             let visitors = &mut self.slots[index].visitors;
@@ -316,7 +320,7 @@ impl Conns {
         }
     }
 
-    /// Closes the slot if no feed uses or visits it.
+    /// Closes the slot if no feed needs it and it is not in the read pool.
     pub(crate) fn close_if_unwanted(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         if !self.slot(conn).is_wanted() {
             self.close_slot(conn, out);
@@ -443,8 +447,8 @@ impl Conns {
         matches!(self.slot(conn).state, SlotState::Closing { .. })
     }
 
-    /// Closes the idle pooled slots whose time is over, and dials the slots that are due. Returns
-    /// when either is due next.
+    /// Closes the read pool's idle slots whose time is over, and dials the slots that are due.
+    /// Returns when either is due next.
     pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         let mut next: Option<Millis> = None;
         let mut wake_at = |at: Millis| next = Some(next.map_or(at, |next| next.min(at)));
@@ -580,9 +584,9 @@ impl Conns {
 
     /// Tells pacing how long the first byte of a poll's reply took.
     ///
-    /// The sample is dropped while a pooled connection logs in. A server answers nobody while it
-    /// checks a password, and pacing would take that pause for congestion just when it should speed
-    /// up.
+    /// The sample is dropped while a connection of the read pool logs in. A server answers nobody
+    /// while it checks a password, and pacing would take that pause for congestion just when it
+    /// should speed up.
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
         if let Some(&(conn, waiter::Waiter { purpose: waiter::Purpose::Poll, .. })) =
             self.waiting.get(&ticket)
@@ -658,7 +662,7 @@ impl Slot {
         }
     }
 
-    /// Sets the cause, and its copy in the released field `failure`.
+    /// Records why the connection is down, in `down_cause` and in its public copy `failure`.
     fn set_down_cause(&mut self, cause: Option<ConnFailure>) {
         self.failure = cause.clone().map(ConnError::from);
         self.down_cause = cause;

@@ -3,8 +3,7 @@
 //! Each waiting feed has a *claim*: the bytes that it needs. A feed outside the queue must leave
 //! room for all claims, and a feed in the queue must leave room for the first one. Freed memory
 //! therefore accumulates for the feed that has waited longest, while a small read that fits beside
-//! that claim can still proceed. A feed keeps its position only if it renews its claim in every
-//! turn.
+//! that claim can still proceed. A feed keeps its place only if it renews its claim in every turn.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -13,11 +12,12 @@ use crate::batch::FeedId;
 use crate::shard::event::Wake;
 use crate::time::Millis;
 
-/// How often every waiting feed gets a turn. Freed memory is offered only to the first few, and a
-/// later one may need less than they do.
+/// How often every waiting feed gets a turn. When memory is freed, only the first few feeds in the
+/// queue retry, although a later one may need less than they do.
 const RETRY_ALL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Freed memory is offered to the waiting feeds in order, until this many could not use it.
+/// When memory is freed, the waiting feeds retry their reservations in order, until this many have
+/// failed.
 const MAX_REFUSED_OFFERS: usize = 8;
 
 /// The bytes that a feed waits for, split into those from its own share and those from the common
@@ -30,16 +30,17 @@ pub(super) struct MemoryClaim {
 
 #[derive(Debug, Default)]
 pub(super) struct FairQueue {
-    /// The waiting feeds and their claims, by position in the queue.
+    /// The waiting feeds and the bytes that each needs, keyed by a number that gives their order in
+    /// the queue.
     claims: BTreeMap<u64, (FeedId, MemoryClaim)>,
     positions: HashMap<FeedId, u64>,
     last_position: u64,
     total: MemoryClaim,
     turn: CurrentTurn,
-    /// Memory has been freed that was not offered to the waiting feeds yet.
+    /// Memory has been freed, and the waiting feeds have not retried their reservations since.
     has_freed: bool,
-    /// While freed memory is being offered: the queue position of the latest feed that got a turn,
-    /// and how many feeds could not use the memory.
+    /// While the waiting feeds retry after memory was freed: the queue number of the latest feed
+    /// that got a turn, and how many feeds could not use the memory.
     offer: Option<(u64, usize)>,
     retry_at: Wake,
 }
@@ -130,7 +131,7 @@ impl FairQueue {
     }
 
     /// Applies the outcome of the feed's turn to the queue. Returns whether the feed has left its
-    /// position, which may make room for others.
+    /// place in the queue, which may make room for others.
     fn update(&mut self, feed: FeedId) -> bool {
         let CurrentTurn { claim, was_served, .. } = std::mem::take(&mut self.turn);
         let before = self.positions.remove(&feed);

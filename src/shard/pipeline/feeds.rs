@@ -109,10 +109,11 @@ pub(super) struct ScheduledFeed {
     pub source: SourceKey,
     /// The earliest timer that is queued for the feed.
     pub timer: Option<Millis>,
-    /// Whether the feed was told to drain at its latest turn. Events between turns see this value.
+    /// Whether the feed was told to drain at its latest turn. An event that the feed handles before
+    /// its next turn sees this value, not a newer one.
     pub draining: bool,
-    /// Whether the feed's source was paused at its latest turn. Events between turns see this
-    /// value.
+    /// Whether the feed's source was paused at its latest turn. An event that the feed handles
+    /// before its next turn sees this value, not a newer one.
     pub paused: bool,
 }
 

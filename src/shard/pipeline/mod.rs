@@ -195,7 +195,7 @@ impl Pipeline {
         (self.budget.held(), self.budget.limit())
     }
 
-    /// Returns how many bytes of the [`reserve`] for lookups are lent, and how many requests wait
+    /// Returns how many bytes of the [`reserve`] for lookups are in use, and how many requests wait
     /// for it.
     pub fn reserve(&self) -> (u64, usize) {
         (self.budget.reserve.lent(), self.budget.reserve.waiting())
@@ -416,7 +416,8 @@ impl Pipeline {
             .or_insert_with(|| ShardSource::new(interval, generation))
     }
 
-    /// Hands a reply to the feed or the watch that made the request.
+    /// Hands a reply to the feed that made the request, or to the *watch* that made it to check a
+    /// topic's idle partitions for new messages.
     fn handle_reply(
         &mut self,
         now: Now,
@@ -509,7 +510,7 @@ impl Pipeline {
         }
     }
 
-    /// Like [`Pipeline::deliver`], but does nothing unless the feed is a mirror feed.
+    /// Calls `action` if the feed is a mirror feed, and queues the feed for a turn.
     fn with_mirror(
         &mut self,
         now: Now,
@@ -524,7 +525,7 @@ impl Pipeline {
         });
     }
 
-    /// Like [`Pipeline::deliver`], but does nothing unless the feed is a routed feed.
+    /// Calls `action` if the feed is a routed feed, and queues the feed for a turn.
     fn with_routed(
         &mut self,
         now: Now,

@@ -62,12 +62,14 @@ impl PacedPaths {
         }
     }
 
-    /// Whether the feed may start a transfer of this size now. See [`InFlightWindow::admit`].
+    /// Whether the feed may start a transfer of this size now. If not, it is queued until the path
+    /// has room.
     pub fn admit(&mut self, path: PathId, feed: FeedId, wanted_bytes: u64) -> bool {
         self.window(path).is_none_or(|window| window.admit(feed, wanted_bytes))
     }
 
-    /// The most bytes that one request may carry. See [`InFlightWindow::allowance`].
+    /// The most bytes that one request may carry. `side_by_side` is the number of requests that the
+    /// feed could make concurrently.
     pub fn allowance(&self, path: PathId, side_by_side: usize) -> u64 {
         self.windows.get(path.0).map_or(u64::MAX, |window| window.allowance(side_by_side))
     }
@@ -88,23 +90,23 @@ impl PacedPaths {
         self.windows.get(path.0).map(InFlightWindow::grant)
     }
 
-    /// How many connections the path should use. See [`Grant::connections`].
+    /// The number of connections over which this shard may read a backlog on this path.
     pub fn connections(&self, path: PathId) -> usize {
         self.grant(path).map_or(UNPACED_CONNECTIONS, |grant| grant.connections)
     }
 
-    /// Whether to send a ping before a poll of this size. See
-    /// [`super::conns::Conns::ping_before_poll`].
+    /// Whether to send a ping before a poll of this size. On a distant link the ping measures the
+    /// network's delay, which the reply to a large poll would overstate.
     pub fn wants_ping(&self, path: PathId, bytes: u64) -> bool {
         bytes >= PINGED_BYTES && self.grant(path).is_some_and(|grant| grant.is_long)
     }
 
-    /// Whether more bytes in flight would not make the path faster. See [`Grant::is_full`].
+    /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
     pub fn is_full(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_full)
     }
 
-    /// Whether the network link limits the path. See [`Grant::is_link_full`].
+    /// Whether the path is saturated because of the network link, and not because of the server.
     pub fn is_link_full(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_link_full)
     }

@@ -7,9 +7,10 @@
 //!         └─ else ─▶ the end of the line ──────────────────────▲  as long as it fits
 //! ```
 //!
-//! Loans are granted in the order of the requests, even if a later one would fit sooner, so that no
-//! feed starves. Returned bytes go to the waiting feeds at once, so no wake-up can be lost. A feed
-//! has at most one loan for each [`Use`].
+//! A *loan* is an allocation of bytes from this reserve. Loans are granted in the order of the
+//! requests, even if a later one would fit sooner, so that no feed starves. Returned bytes go to
+//! the waiting feeds at once, so no wake-up can be lost. A feed has at most one loan for each
+//! [`Use`].
 //!
 //! To avoid a deadlock, the holder of a loan may wait for replies, but never for another loan.
 
@@ -18,10 +19,11 @@ use std::collections::{BTreeMap, HashMap};
 use crate::batch::FeedId;
 use crate::config::budget::SHARD_RESERVE;
 
-/// The kind of request that a loan is for.
+/// The kind of request for whose reply a feed allocates memory from the reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Use {
-    /// The replies to a mirror feed's own questions, while it resumes or while it copies.
+    /// The replies to a mirror feed's own queries, such as for a topic's end offset, while it
+    /// resumes or while it copies.
     Question,
     /// A topic lookup for idle partitions.
     Watch,
@@ -31,7 +33,8 @@ pub enum Use {
     Look,
 }
 
-/// The loans that are granted, and the queue of those that wait.
+/// The memory that a shard keeps for the replies to lookups: the current allocations, and the queue
+/// of the requests that wait for one.
 #[derive(Debug, Default)]
 pub struct Reserve {
     lent: u64,
@@ -44,24 +47,24 @@ pub struct Reserve {
 #[derive(Clone, Copy, Debug)]
 struct Loan {
     bytes: u64,
-    /// The position in the queue, until the loan is granted.
+    /// The request's number in the queue while it waits, or `None` once the bytes are allocated.
     position: Option<u64>,
 }
 
 impl Reserve {
-    /// The bytes that are lent, which never exceed [`SHARD_RESERVE`].
+    /// The bytes that feeds have allocated from the reserve, which never exceed [`SHARD_RESERVE`].
     pub fn lent(&self) -> u64 {
         self.lent
     }
 
-    /// The number of loans that are requested and not granted yet.
+    /// The number of requests that wait for memory from the reserve.
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }
 
-    /// Requests a loan of `bytes`, and returns whether it is granted. If not, the feed joins the
-    /// queue or keeps its position there, and [`Reserve::take_granted`] returns the feed when its
-    /// turn has come.
+    /// Requests `bytes` from the reserve, and returns whether they are allocated. If not, the feed
+    /// joins the queue or keeps its place there, and [`Reserve::take_granted`] returns the feed
+    /// when its turn has come.
     pub fn borrow(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
         assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {purpose:?} can never be lent");
         match self.loans.get(&(feed, purpose)) {
@@ -80,7 +83,8 @@ impl Reserve {
     }
 
     /// Borrows `bytes` only if they are free and nobody waits, for a request that can be skipped.
-    /// Returns false otherwise, and also if the feed already has this loan.
+    /// Returns false otherwise, and also if the feed already holds or awaits memory for this
+    /// purpose.
     pub fn borrow_now(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
         let is_free = self.queue.is_empty() && self.fits(bytes);
         if !is_free || self.loans.contains_key(&(feed, purpose)) {
@@ -90,8 +94,8 @@ impl Reserve {
         true
     }
 
-    /// Returns a granted loan, or withdraws a request for one. It does nothing if the feed has
-    /// neither.
+    /// Frees the bytes that the feed has allocated for this purpose, or withdraws its request for
+    /// them. It does nothing if the feed has neither.
     pub fn give_back(&mut self, feed: FeedId, purpose: Use) {
         let Some(loan) = self.loans.remove(&(feed, purpose)) else { return };
         match loan.position {
@@ -111,7 +115,7 @@ impl Reserve {
         self.grant_waiting();
     }
 
-    /// The feeds whose loans were granted after a wait.
+    /// Returns the waiting feeds that have obtained their memory since the previous call.
     pub fn take_granted(&mut self) -> std::vec::Drain<'_, FeedId> {
         self.granted.drain(..)
     }
@@ -130,7 +134,7 @@ impl Reserve {
         self.loans.insert((feed, purpose), Loan { bytes, position: None });
     }
 
-    /// Grants loans from the front of the queue while they fit.
+    /// Allocates memory to the requests at the front of the queue, as long as they fit.
     fn grant_waiting(&mut self) {
         while let Some((_, &(feed, purpose))) = self.queue.first_key_value() {
             let Some(loan) = self.loans.get(&(feed, purpose)).copied() else { return };

@@ -141,9 +141,9 @@ impl ShardSource {
         self.carried.extend(entries.into_iter().map(keyed));
     }
 
-    /// Hands the kept entry of a partition to its new feed. If the partition had a feed on this
-    /// shard before, the kept entry is newer than the one that the control thread read at start-up,
-    /// and replaces it.
+    /// Hands the state file entry that was kept for a partition without a feed to that partition's
+    /// new feed. If the partition had a feed on this shard before, the kept entry is newer than the
+    /// one that the control thread read at start-up, and replaces it.
     pub fn reclaim(&mut self, spec: &mut FeedSpec) {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);

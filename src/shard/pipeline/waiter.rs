@@ -30,7 +30,8 @@ pub(crate) enum Purpose {
     UpstreamRoster,
     /// To learn which node leads the destination partition.
     Primary,
-    /// To read the destination's end offset from another node, as one vote of a quorum.
+    /// To read the destination's end offset from another node, so that the answers of a majority of
+    /// the nodes can be compared.
     Vote,
     /// To read the destination's end offset.
     Tail,
@@ -48,7 +49,7 @@ pub(crate) enum Purpose {
     Earliest,
     /// To look up a topic once for all its idle partitions, and see which have new messages.
     Watch,
-    /// To list the topics of a stream, which replaces many `Watch` lookups.
+    /// To list the topics of a stream, which replaces one lookup for each idle topic.
     ListTopics,
     /// To look up a topic for partitions that do not poll, so that their lag stays current.
     InactiveLookup,

@@ -96,7 +96,8 @@ impl<'a, R: AsyncReadRent> SocketReader<'a, R> {
                 .map_err(ReadError::Tls)?,
             None => true,
         };
-        // Process the data that preceded the close first. The next read reports the close.
+        // If the server has closed the TLS session, first process the data that arrived before
+        // that. The next read reports the close.
         if goes_on || !self.intake.is_empty() { Ok(bytes) } else { Err(closed()) }
     }
 }
