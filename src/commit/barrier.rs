@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The most unacked batches whose latency is measured (I5). While one destination fails, the others
-/// go on, so the number of unacked batches has no limit of its own.
+/// The most unacked batches whose latency is measured (I5). While one destination fails, sends to
+/// the others continue, so nothing else limits the number of unacked batches.
 const MAX_TIMED: usize = 4096;
 
 /// Batches of one feed are numbered from 0 in the order in which they are sealed.
@@ -28,7 +28,8 @@ impl Durable {
     }
 }
 
-/// The four marks of one routed feed, and the save and the commit that are in progress.
+/// Tracks how far one routed feed's batches are sealed (closed for further messages), acked,
+/// durable and committed, and which save and which commit are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Barrier {
     sealed: BatchId,
@@ -45,7 +46,9 @@ pub(crate) struct Barrier {
     needs_commit: bool,
     /// The batch number below which the commit in progress covers everything.
     committing: Option<BatchId>,
+    /// When the feed last made progress, or when a batch was sealed while none was waiting.
     moved_at: Millis,
+    /// How many sends, saves and reconnects have failed since the feed last made progress.
     failures: u32,
 }
 
@@ -69,7 +72,8 @@ impl Barrier {
     }
 
     /// Marks the batches below `complete` as acked, and calls `took` with the latency of each one
-    /// that has messages. Returns the new acked mark if it moved.
+    /// that has messages. If that acks any further batch, returns the number of the first batch
+    /// that is still not acked.
     pub fn ack(
         &mut self,
         now: Millis,
@@ -93,14 +97,15 @@ impl Barrier {
         self.timed.clear();
     }
 
-    /// Records that a save of the acked position begins, and returns the acked mark.
+    /// Records that a save of the acked position begins. The save covers every batch below the
+    /// returned number.
     pub fn begin_save(&mut self, now: Millis) -> BatchId {
         self.saving = Some((self.acked, now));
         self.acked
     }
 
-    /// Records the end of the save. If it succeeded, moves the durable mark and returns how long
-    /// the save took.
+    /// Records the end of the save. If it succeeded, the batches that it covers become durable, and
+    /// the result is how long the save took.
     pub fn end_save(&mut self, now: Millis, is_durable: bool) -> Option<Duration> {
         let (below, began_at) = self.saving.take().filter(|_| is_durable)?;
         self.durable = below;

@@ -1,12 +1,12 @@
 //! Schedules the saves of one source's state file on one shard, so that the changes of all its
 //! feeds share one write (a group commit).
 //!
-//! A feed marks the lane when its position moves. A save includes all changes so far, and changes
-//! during a save go into the next one. A *barrier* is a save that a feed must wait for before it
-//! sends, for example after a gap or a new epoch. It starts at once unless the file is large
-//! ([`ENTRIES_PER_MS`]). Other saves start at least `interval` apart, and further apart on a slow
-//! disk ([`PACE`]). Each save has a higher *generation* than the one before, even if that one
-//! failed (I4).
+//! A feed tells the lane when its position moves. A save includes all changes so far, and changes
+//! during a save go into the next one. A *save barrier* is an urgent save that a feed must wait for
+//! before it sends, for example after a gap or a new epoch. It starts at once unless the file is
+//! large ([`ENTRIES_PER_MS`]). Other saves start at least `state_interval` apart, and further apart
+//! on a slow disk ([`PACE`]). Each save has a higher *generation* than the one before, even if that
+//! one failed (I4).
 
 use std::time::Duration;
 
@@ -23,11 +23,12 @@ pub const SAVE_RETRY_FIRST: Duration = Duration::from_secs(1);
 /// Saves start at least this many times their own duration apart, so they keep the disk busy for at
 /// most 1/32 of the time.
 pub const PACE: u32 = 32;
-/// The longest wait that [`PACE`] may cause, because a crash repeats what was acked meanwhile.
+/// The longest wait between saves that [`PACE`] may cause. It is limited because messages that were
+/// acked after the last save may be sent again after a crash.
 pub const PACE_LONGEST: Duration = Duration::from_millis(50);
-/// Barriers start 1 ms apart for every this many entries in the file, but never further apart than
-/// other saves. Each save writes all entries, so thousands of starting feeds must not cause a save
-/// each.
+/// Urgent saves start 1 ms apart for every this many entries in the file, but never further apart
+/// than ordinary saves. Each save writes all entries, so thousands of starting feeds must not cause
+/// a save each.
 pub const ENTRIES_PER_MS: usize = 8;
 
 /// Schedules the saves of one state file.
@@ -36,7 +37,7 @@ pub struct Lane {
     interval: Duration,
     /// How long the last save took.
     last_save_duration: Duration,
-    /// The minimum time from the start of the last save to the start of a barrier.
+    /// The minimum time from the start of the last save to the start of an urgent save.
     barrier_gap: Duration,
     /// The generation of the latest save that was started.
     generation: u64,
@@ -45,7 +46,7 @@ pub struct Lane {
     has_unsaved_changes: bool,
     has_barrier: bool,
     last_start: Option<Millis>,
-    /// The positions in the running save, whose generation is `generation`.
+    /// While a save is running, the position of each feed that it writes.
     in_flight: Option<Vec<(FeedId, u64)>>,
     retry_at: Option<Millis>,
     backoff: Backoff,
@@ -90,7 +91,7 @@ impl Lane {
         self.interval = interval;
     }
 
-    /// Records that a position moved.
+    /// Records that a feed's position has moved, so that a save becomes due.
     pub fn mark(&mut self) {
         self.has_unsaved_changes = true;
     }
@@ -188,8 +189,8 @@ impl Lane {
             self.saves += 1;
             return Saved::Durable(positions);
         }
-        // The next save includes the changes of the failed one. Any later generation satisfies a
-        // barrier that waited for it.
+        // The next save includes the changes of the failed one, so a feed that waits for the failed
+        // generation may continue as soon as any later one is on disk.
         self.has_unsaved_changes = true;
         self.failures += 1;
         self.retry_at = Some(now + self.backoff.failed(rng));
@@ -197,7 +198,8 @@ impl Lane {
     }
 }
 
-/// The least time between the starts of two saves, given the first one's duration in whole ms.
+/// The minimum time between the starts of two saves, if the first one `took` this long. A save
+/// counts as taking at least 1 ms.
 fn pace(took: Duration) -> Duration {
     let took = took.max(Duration::from_millis(1));
     took.saturating_mul(PACE).min(took.saturating_add(PACE_LONGEST))

@@ -19,21 +19,24 @@ use crate::iggy_wire::{Batch, MessageView, Relay, Run, Runs};
 use crate::sabotage::{self, Sabotage};
 use crate::time::Millis;
 
-/// Pause after "not accepted" (58): a leader is being elected or the partition is not ready.
+/// The first pause after the server refuses a send as "not accepted" (error 58), which means that a
+/// leader is being elected or that the partition is not ready.
 pub const NOT_ACCEPTED_PAUSE: Duration = Duration::from_millis(50);
-/// Longest such pause.
+/// The longest pause after a send that was refused as "not accepted".
 pub const NOT_ACCEPTED_LONGEST: Duration = Duration::from_secs(1);
-/// Unknown outcomes with an unmoved end after which the record is halved.
+/// After this many sends of one batch that got no reply and were not appended, only half as many
+/// messages are sent at once. This narrows down a message that the destination cannot take.
 pub const UNKNOWNS_UNTIL_HALVED: u32 = 3;
 
 /// The limits of one send.
 #[derive(Clone, Copy, Debug)]
 pub struct SendLimits {
-    /// The most bytes of a batch that fit a request beside the destination's names.
+    /// The most bytes that a batch may have, so that it fits into one request together with the
+    /// names of the destination's stream and topic.
     pub bytes: usize,
-    /// Bytes of several records merged into one batch.
+    /// The most bytes that a batch may reach by merging several records.
     pub merged: usize,
-    /// Records above [`SMALL_RECORD`] are merged too, which a mirror always allows.
+    /// Whether records larger than [`SMALL_RECORD`] may be merged too. A mirror always allows it.
     pub is_far: bool,
 }
 
@@ -42,20 +45,21 @@ pub struct SendLimits {
 pub struct InFlight {
     /// The batch that was sent.
     pub batch: Batch,
-    /// Destination offset its first message must get.
+    /// The destination offset that the batch's first message must get.
     pub expected: u64,
 }
 
 /// The meaning of a send's reply for the feed.
 #[derive(Debug)]
 pub enum Ack {
-    /// Acked at the expected offset; the batch is done.
+    /// The destination acked the batch at the expected offset, so the batch is done.
     Done(Batch),
-    /// Acked at another offset, which the feed must never ignore.
+    /// The destination acked the batch at an unexpected offset. The feed must find out why before
+    /// it sends again.
     Diverged {
-        /// Offset the message should have got.
+        /// The destination offset that the batch's first message should have got.
         expected: u64,
-        /// Offset it got.
+        /// The destination offset that the batch's first message really got.
         confirmed: u64,
     },
     /// The batch may have been appended. Read the destination before sending again.
@@ -72,24 +76,27 @@ pub struct Writer {
     next_offset: u64,
     not_before: Millis,
     refusals: u32,
+    /// A temporary limit on the messages in one send, while a bad message is being searched for.
     most_messages: Option<u32>,
     unknowns: Unknowns,
 }
 
-/// Unknown outcomes in a row that left the end of the destination where it was.
+/// Consecutive sends of the same batch that got no reply and turned out not to be appended.
 #[derive(Debug, Default)]
 struct Unknowns {
     at: u64,
     count: u32,
     messages: u32,
     until: u64,
-    /// The time of the first one, also for the larger batch that was halved since.
+    /// When the first of these sends was found not to be appended. The time is kept when the batch
+    /// is halved.
     since: Millis,
-    /// How many were sent after an ack of another send that came after `since`.
+    /// How many of these sends went out after the destination had acked some other send later than
+    /// the first failure. Such an ack shows that the destination itself works.
     proven: u32,
 }
 
-/// The verdict on a batch whose sends stay unanswered.
+/// What the writer concludes about a batch whose sends repeatedly get no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
     /// No conclusion yet.
@@ -98,16 +105,19 @@ pub enum Suspicion {
     Halved(u32),
     /// The destination never accepts the message at this upstream offset.
     Message(u64),
-    /// The message at this upstream offset is not accepted, but neither was any other meanwhile.
+    /// Sends of the message at this upstream offset get no reply, but too few other sends were
+    /// acked meanwhile to blame the message. The destination as a whole may be failing.
     Outage(u64),
 }
 
-/// The time at which an outcome became unknown, and the destination's last ack before that.
+/// The times that are needed to judge a send without a reply, once the feed has read the
+/// destination's end.
 #[derive(Clone, Copy, Debug)]
 pub struct Lookup {
-    /// Now.
+    /// The current time.
     pub now: Millis,
-    /// The time of the newest ack from this destination when the lost send was issued.
+    /// When this destination had last acked a send, at the moment when the unanswered send went
+    /// out.
     pub behind: Option<Millis>,
 }
 
@@ -121,8 +131,8 @@ impl Writer {
         self.refusals = 0;
     }
 
-    /// Drops what is queued; returns true if a send is outstanding, whose outcome is unknown
-    /// once its connection is gone.
+    /// Drops the queued records and forgets the send in flight, because the connection is gone.
+    /// Returns true if a send was in flight, whose outcome is then unknown.
     pub fn lost(&mut self) -> bool {
         self.clear_queue();
         self.in_flight.take().is_some()
@@ -133,12 +143,12 @@ impl Writer {
         self.queue.push(run);
     }
 
-    /// Neither queued nor outstanding.
+    /// Whether no record is queued and no send is in flight.
     pub fn is_empty(&self) -> bool {
         !self.has_queued() && self.in_flight.is_none()
     }
 
-    /// Bytes in the queue.
+    /// The number of bytes in the queue of unsent records.
     pub fn waiting(&self) -> u64 {
         self.queue.bytes() as u64
     }
@@ -152,7 +162,7 @@ impl Writer {
         !self.queue.is_empty() || self.again.is_some()
     }
 
-    /// A send is outstanding.
+    /// Whether a send is in flight and awaits its reply.
     pub fn is_waiting(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -163,12 +173,13 @@ impl Writer {
         self.again = None;
     }
 
-    /// Offset the next message must get.
+    /// The destination offset that the next message must get.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
     }
 
-    /// Upstream offset of the next message to send, if nothing is outstanding.
+    /// The upstream offset of the next message to send, or `None` while a send is in flight or
+    /// nothing is queued.
     pub fn next_upstream(&self) -> Option<u64> {
         if self.in_flight.is_some() {
             return None;
@@ -177,7 +188,7 @@ impl Writer {
         again.or_else(|| self.queue.first_offset())
     }
 
-    /// When the next send may go out, if something waits.
+    /// When the next send may go out, or `None` while a send is in flight or nothing is queued.
     pub fn next_at(&self) -> Option<Millis> {
         (self.in_flight.is_none() && self.has_queued()).then_some(self.not_before)
     }
@@ -199,7 +210,8 @@ impl Writer {
         Ok(Some(relay))
     }
 
-    /// The next message by itself, as a probe or because it exceeds a lowered limit.
+    /// Like `next`, but takes only one message from the queue. Such a send measures the
+    /// network delay, or carries a message that exceeds the current size limit.
     pub(crate) fn next_alone(
         &mut self,
         now: Millis,
@@ -223,7 +235,8 @@ impl Writer {
         self.unknowns = Unknowns { until: offsets.end, ..Unknowns::default() };
     }
 
-    /// Lowers the message limit while a poison message is being isolated.
+    /// The limits for the next batch: those in `most`, and the lower message count that applies
+    /// while the writer searches for a message that the destination does not accept.
     fn limits(&self, most: SendLimits) -> Limits {
         Limits {
             bytes: most.bytes,
@@ -233,7 +246,8 @@ impl Writer {
         }
     }
 
-    /// The server confirmed; `None` is an empty confirmation.
+    /// Handles the destination's ack of the send in flight. `base_offset` is the offset that the
+    /// first message got, or `None` if the reply named no offset, which leaves the outcome unknown.
     pub fn confirmed(&mut self, base_offset: Option<u64>) -> Ack {
         self.refusals = 0;
         let Some(confirmed) = base_offset else { return Ack::Unknown };
@@ -246,7 +260,8 @@ impl Writer {
         Ack::Done(done.batch)
     }
 
-    /// The message limit ends with the offsets that it was set for.
+    /// Removes the temporary limit on messages per send once all offsets that it was set for are
+    /// acked.
     #[inline]
     fn lift_limit(&mut self, acked: &Batch) {
         if self.most_messages.is_some() && acked.next_offset() >= self.unknowns.until {
@@ -255,13 +270,15 @@ impl Writer {
         }
     }
 
-    /// Acked where the server picks the partition: no offset is expected.
+    /// Handles an ack when the server chooses the partition, so that there is no expected offset to
+    /// check. Returns the acked batch.
     pub fn confirmed_anywhere(&mut self) -> Option<Batch> {
         self.refusals = 0;
         self.in_flight.take().map(|done| done.batch).inspect(|batch| self.lift_limit(batch))
     }
 
-    /// The server did not accept the send (58). It is retried after a pause.
+    /// Handles a send that the server refused as "not accepted" (error 58). The batch is sent again
+    /// after a pause.
     pub fn not_accepted(&mut self, now: Millis) {
         self.put_back();
         let pause = NOT_ACCEPTED_PAUSE * (1 << self.refusals.min(5));
@@ -269,15 +286,16 @@ impl Writer {
         self.not_before = now + pause.min(NOT_ACCEPTED_LONGEST);
     }
 
-    /// Puts the outstanding batch back in front: its send is known not to have been applied,
-    /// or its mode allows a repeat.
+    /// Makes the batch in flight the next one to send again. The caller must know that the batch
+    /// was not appended, or that duplicates are acceptable.
     pub fn put_back(&mut self) {
         if let Some(refused) = self.in_flight.take() {
             self.again = Some(refused.batch);
         }
     }
 
-    /// The upstream range of what is outstanding: first offset, next offset, messages.
+    /// Describes the batch in flight: its first upstream offset, the offset after its last message,
+    /// and its number of messages.
     pub fn outstanding(&self) -> Option<(u64, u64, u32)> {
         let batch = &self.in_flight.as_ref()?.batch;
         Some((batch.first_offset(), batch.next_offset(), batch.count()))
@@ -286,11 +304,13 @@ impl Writer {
     /// Records that after an unknown outcome the destination ends at upstream offset `position`.
     /// `lost` is the earlier result of [`Writer::outstanding`].
     ///
-    /// Until the lost range is acked, no send has more messages than the lost one, so that attempts
-    /// stay comparable. Halving a merged batch first yields its records.
+    /// Until the messages of the unanswered send are acked, no send has more messages than that one
+    /// had, so that attempts stay comparable. A batch that was merged from several records is first
+    /// split between those records.
     ///
-    /// A destination that answers no sends looks the same for every message. A send therefore
-    /// counts against a message only if it followed an ack that came after the first failure.
+    /// If the destination answers no sends at all, every message looks bad. An unanswered send is
+    /// therefore blamed on its message only if the destination acked another send between the first
+    /// failure and this attempt.
     pub fn looked(&mut self, position: u64, lost: (u64, u64, u32), at: Lookup) -> Suspicion {
         let (first, until, messages) = lost;
         if position != first {

@@ -29,22 +29,26 @@ use crate::time::Millis;
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// When two messages arrive within this time, the partition counts as active for as long again.
+/// When two messages arrive within this time, the partition counts as active for the same time
+/// after the second one, which means that further messages are expected.
 pub(crate) const ACTIVE_FOR: Duration = Duration::from_secs(5);
-/// A reply with messages counts as isolated if the previous such reply came at least this much
-/// earlier.
+/// A reply with messages counts as *sparse* if the previous reply with messages came at least this
+/// much earlier.
 const ISOLATED_AFTER: Duration = Duration::from_secs(1);
-/// After this many isolated replies in a row, no second message is expected soon after a first.
+/// After this many sparse replies in a row (each after a second or more without messages), the
+/// reader no longer expects one message to be followed soon by another.
 const ISOLATED_IN_A_ROW: u8 = 2;
 /// How many polls are made between two messages that arrive at a steady pace.
 const POLLS_PER_INTERVAL: u32 = 3;
 /// A reply with this many messages is followed by the next poll at once.
 const DENSE_MESSAGES: u32 = 8;
-/// If the latest reply is older than this, the next poll includes the overlap message.
+/// If the latest reply is older than this, the next poll reads the last message again, to check
+/// that the log has not been replaced meanwhile.
 pub const STALL: Duration = Duration::from_secs(1);
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
-/// The factor by which the count grows after a full reply.
+/// The factor by which the number of messages per poll grows after a reply that had as many
+/// messages as were requested.
 const COUNT_GROWTH: u32 = 8;
 /// Bytes assumed per message before the first reply.
 const SIZE_GUESS: u64 = 4096;
@@ -98,19 +102,22 @@ pub struct Reader {
     last: Option<Fingerprint>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     is_before_start: bool,
-    /// Whether the next poll must include the overlap message.
+    /// Whether the next poll must read the last message again, to check that the log has not been
+    /// replaced.
     needs_overlap: bool,
     /// The poll in flight.
     asked: Option<PollRequest>,
     /// Whether the server truncates a reply to the reserved bytes.
     limits_bytes: bool,
-    /// See [`Reader::keep_partial_records`].
+    /// Whether a poll of an idle partition accepts the first part of a record, instead of reading
+    /// the record again as a whole.
     keeps_partial: bool,
     /// A cautiously high estimate of the bytes of one message.
     message_size_estimate: u64,
     /// The mean bytes of a message in the latest reply that had any.
     latest_message_size: u64,
     record_size: RecordSize,
+    /// How many messages the next poll asks for, unless the partition is idle or memory is short.
     count: u32,
     /// Whether the latest reply had no new message.
     was_empty: bool,
@@ -122,7 +129,8 @@ pub struct Reader {
     messages_arrived_at: Millis,
     /// A moving average of the time between replies that have messages.
     arrival_interval: Duration,
-    /// How many of the latest replies with messages were isolated; see [`ISOLATED_AFTER`].
+    /// How many consecutive replies with messages each came after a long silence
+    /// ([`ISOLATED_AFTER`]).
     isolated_replies: u8,
     active_until: Millis,
     next_at: Millis,
@@ -133,10 +141,10 @@ pub struct Reader {
     has_reported_end: bool,
     /// When the last poll was sent.
     asked_at: Millis,
-    /// The time at which `end` was last confirmed: upstream had no later message then.
+    /// When upstream last confirmed its end offset: it had no later message at that time.
     end_as_of: Option<Millis>,
-    /// A cursor, and a higher end that upstream keeps reporting although a crash has lost the
-    /// messages in between.
+    /// Set if upstream keeps reporting an end offset whose last messages it has lost in a crash:
+    /// the cursor at which the stored messages really end, and the higher end that is reported.
     lost_end: Option<(u64, u64)>,
     not_ready_since: Option<Millis>,
 }
@@ -302,7 +310,8 @@ impl Reader {
         self.active_until
     }
 
-    /// Whether the last reply came soon after messages that were not isolated.
+    /// Whether the last reply came within a few seconds after messages had arrived, in a partition
+    /// whose messages do not usually come one by one with long pauses.
     pub(crate) fn was_busy_lately(&self) -> bool {
         self.replied_at.since(self.messages_arrived_at) < ACTIVE_FOR
             && self.isolated_replies < ISOLATED_IN_A_ROW
@@ -313,8 +322,8 @@ impl Reader {
         self.not_ready_since
     }
 
-    /// Restarts the time of [`Reader::not_ready_since`], because the server was unreachable
-    /// meanwhile.
+    /// Forgets since when the log has been shorter than before. The server was unreachable
+    /// meanwhile, and that time must not count towards `reset_grace`.
     pub fn forget_not_ready(&mut self) {
         self.not_ready_since = None;
     }
@@ -324,7 +333,8 @@ impl Reader {
         self.next_at = Millis(0);
     }
 
-    /// Backs off after an untrusted reply: no poll before `at`, even on a new connection.
+    /// Sends no poll before `at`, even on a new connection. This is the back-off after a reply that
+    /// contradicted its request.
     pub fn punish_until(&mut self, at: Millis) {
         self.back_off_until = at;
         self.next_at = at;
@@ -335,7 +345,8 @@ impl Reader {
         self.next_at = at;
     }
 
-    /// Suspends polling until [`Reader::nudge`], a seek or a new connection.
+    /// Suspends polling until [`Reader::nudge`] makes a poll due, the cursor is moved, or the
+    /// connection is replaced.
     pub(crate) fn park(&mut self) {
         self.next_at = Millis::NEVER;
     }
@@ -396,15 +407,15 @@ impl Reader {
         self.latest_message_size
     }
 
-    /// Lets the next poll ask for `count` messages of a known backlog, without the usual steps by
-    /// which the count grows. On a long path each step would cost a round trip.
+    /// Lets the next poll ask for `count` messages of a known backlog at once. Normally the count
+    /// grows from poll to poll, but with a distant server each such step costs a long round trip.
     pub(crate) fn raise_count(&mut self, count: u64) {
         let count = count.min(self.end.saturating_sub(self.cursor)).min(u64::from(COUNT_MOST));
         self.count = self.count.max(count as u32);
     }
 
-    /// The most messages that are likely to fit into `bytes`, and at least one. They end with a
-    /// record, unless not even one record fits and `may_cut` allows a part of it.
+    /// The most messages that are likely to fit into `bytes`, and at least one. The count is
+    /// rounded to whole records. If not even one record fits, `may_cut` allows a part of a record.
     pub(crate) fn count_within(&self, bytes: u64, may_cut: bool) -> u64 {
         let count = (bytes / self.latest_message_size).clamp(1, u64::from(COUNT_MOST));
         let whole = self.record_size.round(count);
@@ -416,8 +427,8 @@ impl Reader {
         self.asked = Some(ask);
     }
 
-    /// Like [`Reader::asked`], but also records the time, at which the reply will confirm the log's
-    /// end.
+    /// Like [`Reader::asked`], but also records when the poll was sent. The reply will show that
+    /// the log had no later message at that time.
     pub(crate) fn asked_at(&mut self, now: Millis, ask: PollRequest) {
         self.asked_at = now;
         self.asked(ask);
@@ -471,8 +482,8 @@ impl Reader {
         self.end = self.stored_end(polled.current_offset.saturating_add(1)).max(run.next_offset());
         match self.accept(asked, run) {
             Ok(run) => {
-                // A poll from below the cursor has just shown that the overlap message is
-                // unchanged.
+                // A poll that began below the cursor has read the last message again and found it
+                // unchanged, so the next poll need not repeat that check.
                 self.needs_overlap &= asked == self.cursor;
                 self.confirm_end(self.asked_at);
                 self.advance(now, ask, polled.count, run, size)
@@ -491,9 +502,9 @@ impl Reader {
         }
     }
 
-    /// Sizes a poll that reads about `size` bytes and at most `most` messages ahead of the cursor.
-    /// Returns the number of new messages, and the bytes to reserve for them and the one before
-    /// them, which it reads too.
+    /// Sizes a read-ahead poll of about `size` bytes and at most `most` messages. Returns the
+    /// number of new messages, and the bytes to reserve. Those bytes include one earlier message,
+    /// which the poll reads again to check that the log continues.
     pub(crate) fn range_size(&self, size: u64, most: u64) -> (u32, u64) {
         let count = self.whole_records(size).0.min(most).clamp(1, u64::from(COUNT_MOST - 1));
         (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
@@ -513,13 +524,13 @@ impl Reader {
         self.update_size_estimate(size.0, size.1);
         self.cursor = run.next_offset();
         self.last = run.last().map(|last| fingerprint(&last));
-        // The range came over another connection, so the next poll must show that its own server
-        // has the same log.
+        // These messages came over another connection, possibly from another node. The next regular
+        // poll reads the last one again, to check that its own node has the same log.
         self.needs_overlap = true;
         Some(run)
     }
 
-    /// The number of new messages to request. An idle poll uses the minimum.
+    /// The number of new messages to request, which is 1 while no messages are expected.
     fn wanted_count(&self) -> u64 {
         if self.is_probing() { 1 } else { u64::from(self.count) }
     }
@@ -529,7 +540,7 @@ impl Reader {
         self.was_empty || self.is_idle()
     }
 
-    /// Whether the next poll includes the overlap message, to check that the log has not been
+    /// Whether the next poll reads the last message again, to check that the log has not been
     /// replaced.
     pub(crate) fn includes_overlap(&self, now: Millis) -> bool {
         let stalled = now.since(self.replied_at) > STALL;
@@ -539,13 +550,13 @@ impl Reader {
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
         self.needs_overlap = true;
         self.schedule_after_empty(now);
-        // A poll for the overlap message must return it. Only a poll at the cursor may come back
-        // empty.
+        // A poll that reads the last message again must return at least that message. Only a poll
+        // that starts at the cursor may come back empty.
         self.end = self.stored_end(end_of_log_read(polled, self.cursor));
         let not_there_yet = self.is_before_start && self.end < self.cursor;
         let caught_up = asked == self.cursor && (self.end == self.cursor || not_there_yet);
-        // The overlap message may be missing because retention has emptied the log. The end is then
-        // still at the cursor.
+        // The last message read may be missing because retention has emptied the log. The log then
+        // still ends at the cursor.
         let emptied = asked < self.cursor && self.end == self.cursor && self.end > 0;
         if caught_up || emptied {
             self.not_ready_since = None;
@@ -559,8 +570,9 @@ impl Reader {
         ))
     }
 
-    /// Checks that a reply begins at the requested offset, and compares and removes the overlap
-    /// message. Messages before a hole are kept, and the next poll finds the hole.
+    /// Checks that a reply begins at the requested offset. If the poll read the last message again,
+    /// checks that it is unchanged and removes it. Messages before a hole are kept, and the next
+    /// poll finds the hole.
     fn accept(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
@@ -597,8 +609,8 @@ impl Reader {
         run: Option<Run>,
         size: u64,
     ) -> Outcome {
-        // The overlap message alone does not show that the server returns the later messages that
-        // it reports.
+        // A reply with only the message that was read before does not show that the server can
+        // return the later messages that it reports.
         if run.is_some() || self.end <= self.cursor {
             self.not_ready_since = None;
         }
@@ -612,7 +624,8 @@ impl Reader {
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
             if self.end > self.cursor {
-                // The reply held only the overlap message or a partial record, so request more.
+                // The reply held only the message that was read before, or a partial record, so
+                // request more.
                 let growth = if self.limits_bytes { COUNT_MOST } else { COUNT_GROWTH };
                 self.count = self.count.max(2).saturating_mul(growth).min(COUNT_MOST);
                 self.make_poll_due();
@@ -660,8 +673,9 @@ impl Reader {
         if silence < ACTIVE_FOR {
             self.active_until = now + ACTIVE_FOR;
         }
-        // Limit the sample, because a long silence does not predict the pace that follows. If the
-        // first poll already found messages, the pause was too long, so the sample is zero.
+        // Update the average time between arrivals. The new value is capped, because a long silence
+        // does not predict the rate that follows. If the first poll after a pause already found
+        // messages, the pause was too long, so the new value is zero.
         let most =
             if self.was_empty { (self.arrival_interval + IDLE_FIRST) * 2 } else { Duration::ZERO };
         let since = now.since(self.messages_arrived_at).min(most);
@@ -673,7 +687,8 @@ impl Reader {
         }
     }
 
-    /// Schedules the next poll after an empty reply. Overdue messages double the pause.
+    /// Schedules the next poll after an empty reply. The pause doubles if messages have been absent
+    /// for more than twice their usual interval.
     fn schedule_after_empty(&mut self, now: Millis) {
         let is_late = now.since(self.messages_arrived_at) > self.arrival_interval * 2;
         self.delay_poll(
@@ -688,8 +703,9 @@ impl Reader {
         self.is_dense = false;
     }
 
-    /// Delays the next poll by `pause`, rounded up to whole milliseconds. A distant partition whose
-    /// messages come one by one is idle at once, because the short pauses would only cost traffic.
+    /// Delays the next poll by `pause`, rounded up to whole milliseconds. If upstream is far away
+    /// and its messages come seconds apart, the longest pause applies at once, because shorter
+    /// pauses would only cause traffic.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
         let is_distant = now.since(self.asked_at) >= LONG_PATH;
         let is_sparse = self.isolated_replies >= ISOLATED_IN_A_ROW && now < self.active_until;
@@ -733,7 +749,7 @@ impl ReadAheadReply {
         Some(ReadAheadReply { run, end, time, size })
     }
 
-    /// See [`Run::overhead`].
+    /// The memory that the reply needs in addition to its bytes on the wire; see [`Run::overhead`].
     pub fn overhead(&self) -> u64 {
         self.run.overhead()
     }

@@ -1,7 +1,8 @@
 //! A state file with every kind of entry, and the files of a directory as one collection.
 //!
 //! [`SourceState`] holds the entries of format 5: mirror partitions and replication slots. Format 6
-//! adds an [`OpaqueState`] for any other kind of source, and format 7 the snapshots of slots.
+//! adds an [`OpaqueState`] for any other kind of source, and format 7 the progress of each
+//! replication slot's table snapshots.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -13,7 +14,8 @@ use super::snapshots::{SlotSnapshots, Snapshots};
 use super::{SourceState, format};
 use crate::batch::SourceKey;
 
-/// The entry of a routed source that encodes its own checkpoint. A file has one for each kind.
+/// The saved entry of a routed source that encodes its own checkpoint, which is therefore *opaque*
+/// to the state file. A file has at most one for each kind of source.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct OpaqueState {
     pub delivery: DeliveryState,
@@ -29,7 +31,7 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// The entries of `state`, followed by those of routed sources.
+    /// Builds a file's content from `state` and the entries of the `routed` sources.
     pub fn new(mut state: SourceState, routed: impl IntoIterator<Item = RoutedState>) -> StateFile {
         let (mut opaque, mut all) = (Vec::new(), Vec::new());
         for RoutedState { delivery, checkpoint } in routed {
@@ -56,7 +58,7 @@ impl StateFile {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateFiles {
     found: Vec<FoundFile>,
-    /// By source and shard of the file.
+    /// The checkpoints that sources encode themselves, by the source and shard of their file.
     opaque: BTreeMap<(SourceKey, u16), Vec<OpaqueState>>,
     snapshots: BTreeMap<(SourceKey, u16), Vec<SlotSnapshots>>,
     controls: BTreeMap<SourceKey, ControlState>,
@@ -89,7 +91,8 @@ impl StateFiles {
         }
     }
 
-    /// The control file of `source`, which is empty if there is none.
+    /// The content of the control file of `source`, in which the control thread saves start offsets
+    /// and stops. It is empty if there is no such file.
     pub fn control(&self, source: &str) -> ControlState {
         self.controls.get(source).cloned().unwrap_or_default()
     }
@@ -119,17 +122,19 @@ impl StateFiles {
         self.found.iter().filter_map(|file| file.state.as_ref().ok())
     }
 
-    /// The opaque entries in the file of `source` and `shard`.
+    /// The entries with a checkpoint that the source encodes itself, in the file of `source` and
+    /// `shard`.
     pub fn opaque(&self, source: &str, shard: u16) -> &[OpaqueState] {
         self.opaque.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// The snapshots in the file of `source` and `shard`.
+    /// The saved progress of table snapshots in the file of `source` and `shard`.
     pub fn snapshots(&self, source: &str, shard: u16) -> &[SlotSnapshots] {
         self.snapshots.get(&(source.into(), shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// The newest entry of each slot in the files of `source`, with the snapshots of that file.
+    /// The newest entry of each replication slot in the files of `source`, with the progress of
+    /// table snapshots from the same file.
     pub fn newest_slots(&self, source: &str) -> Vec<RoutedState> {
         let files = self.usable().filter(|file| *file.source == *source);
         let entries = newest_slot_entries(files).into_iter().map(|(file, capture)| {
@@ -142,7 +147,8 @@ impl StateFiles {
         entries.collect()
     }
 
-    /// The newest opaque entry of each kind in the files of `source`, with the file that holds it.
+    /// For each kind of source that encodes its own checkpoint, the newest entry in the files of
+    /// `source`, with the file that holds it.
     pub fn newest_opaque(&self, source: &str) -> Vec<(&SourceState, &OpaqueState)> {
         newest(
             self.usable().filter(|file| *file.source == *source),
@@ -153,8 +159,9 @@ impl StateFiles {
         )
     }
 
-    /// The bytes of a file in which `state` replaces everything but the opaque entries, and the
-    /// snapshots of the slots that it keeps.
+    /// Encodes the file of `state`'s source and shard with `state` as its new content. The existing
+    /// file's source-encoded checkpoints are kept, and so is the snapshot progress of each
+    /// replication slot that `state` still has.
     pub fn rewrite(&self, state: &SourceState) -> Vec<u8> {
         let mut snapshots = self.snapshots(&state.source, state.shard).to_vec();
         snapshots.retain(|it| state.captures.iter().any(|capture| capture.slot == it.slot));
@@ -162,7 +169,7 @@ impl StateFiles {
     }
 }
 
-/// Files without opaque entries.
+/// Wraps files that have only mirror partitions and replication slots.
 impl From<Vec<FoundFile>> for StateFiles {
     fn from(found: Vec<FoundFile>) -> StateFiles {
         StateFiles { found, ..StateFiles::default() }

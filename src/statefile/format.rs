@@ -36,9 +36,10 @@ pub const BLOCK: usize = 4096;
 pub const HEADER_LEN: usize = 64;
 /// The version of a file that holds only mirror partitions and replication slots.
 pub const VERSION: u32 = 5;
-/// The version that adds opaque checkpoints.
+/// The format version that adds checkpoints which a source encodes itself.
 pub(crate) const WITH_CHECKPOINTS: u32 = 6;
-/// The newest version that this program reads and writes; it adds snapshots and guarded tables.
+/// The newest format version that this program reads and writes. It adds further state for each
+/// replication slot, such as the progress of table snapshots.
 pub(crate) const LATEST: u32 = 7;
 /// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;
@@ -49,7 +50,7 @@ pub const MAGIC: [u8; 8] = *b"\x89TDGATE\n";
 /// fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatError {
-    /// File as the caller named it.
+    /// The file's path, as the caller gave it.
     pub file: String,
     /// What is wrong with the file.
     pub fault: Fault,
@@ -84,10 +85,10 @@ pub enum Fault {
         /// First bytes seen.
         seen: [u8; 8],
     },
-    /// Written by a later release.
+    /// The file was written by a later release, in a format that this one cannot read.
     #[error("format version {seen}, this program reads versions {OLDEST_VERSION} to {known}")]
     NewerVersion {
-        /// Version seen.
+        /// The format version in the file's header.
         seen: u32,
         /// The newest version that the reader knows.
         known: u32,
@@ -105,9 +106,9 @@ pub enum Fault {
     BadHeader {
         /// The field's name in the module's diagram.
         field: &'static str,
-        /// Value seen.
+        /// The value that the header has.
         seen: u64,
-        /// Value expected.
+        /// The value that the field should have.
         expected: u64,
     },
     /// The body was changed after it was written.
@@ -126,7 +127,7 @@ pub enum Fault {
         /// Byte seen.
         seen: u8,
     },
-    /// The body is intact and is not an archive.
+    /// The body's checksum is right, but the body is not a valid rkyv archive.
     #[error("the body is not a valid archive: {0}")]
     BadBody(String),
     /// The archive is valid and its values contradict each other or the file's name.
@@ -134,14 +135,15 @@ pub enum Fault {
     Inconsistent {
         /// The entry with the contradiction.
         place: String,
-        /// Value seen.
+        /// A description of what the file has.
         seen: String,
-        /// Value expected.
+        /// A description of what the file should have.
         expected: &'static str,
     },
 }
 
-/// The bytes of a state file without opaque entries, a multiple of [`BLOCK`] long.
+/// Encodes a state file that has only mirror partitions and replication slots. The length of the
+/// result is a multiple of [`BLOCK`].
 ///
 /// # Panics
 /// If `state` is inconsistent, because an unreadable file must not replace a good one.
@@ -413,7 +415,8 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
             return bad(format!("name {name:?}"), "1 to 255 bytes without NUL");
         }
     }
-    // A hole in the destination may begin where the piece before it does.
+    // Two entries of the offset map may begin at the same upstream offset, when the second one
+    // records a hole in the destination's log. They are then ordered by their deltas.
     if !feed.deltas.is_sorted_by(|a, b| (a.from_upstream, a.delta) < (b.from_upstream, b.delta)) {
         return bad(format!("delta pieces {:?}", feed.deltas), "ascending by from_upstream");
     }

@@ -4,10 +4,11 @@
 //! the message at the position is rejected ─▶ dead letter, if configured ─▶ gap saved ─▶ resume
 //! ```
 //!
-//! Messages that are skipped with no copy between them form a *series*, which has one gap record.
-//! Nothing was appended since a series began, so it can be taken back in a new epoch. That happens
-//! when it grows to [`MOST_IN_A_ROW`], and when a message was skipped for the destination's silence
-//! and the next one gets no answer either. In both cases the fault is not in the messages.
+//! Messages that are skipped with no copied message between them form a *series*, which has one gap
+//! record. Nothing was appended since a series began, so its skips can be undone in a new epoch.
+//! That happens when the series grows to [`MOST_IN_A_ROW`]. It also happens when a message was
+//! skipped because its sends got no reply, and the next message gets no reply either. In both cases
+//! the fault is probably not in the messages.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
@@ -21,14 +22,14 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
-/// The most messages that are skipped in a row. One more bad message undoes the series and stops
-/// the feed at its first message.
+/// The most messages that are skipped in a row. If one more is bad, all these skips are undone, and
+/// the feed stops at the first of the messages.
 const MOST_IN_A_ROW: u64 = 100;
 /// A message counts as bad after the destination has refused it this many times in a send of its
 /// own. It is read from upstream again for each attempt.
 const REFUSALS: u32 = 2;
-/// A message counts as bad after this many connection resets, counted from when the first three
-/// have shown it to be too large.
+/// A message counts as bad after the destination has reset the connection on it this many times.
+/// Counting begins only after three earlier resets have suggested that the message is too large.
 const RESETS: u32 = 3;
 
 /// Why a message cannot be copied.
@@ -73,8 +74,8 @@ pub(super) struct PendingSkip {
 struct SkipSeries {
     epoch: u64,
     offsets: Range<u64>,
-    /// Whether one of the messages was skipped because of a reset or a missing reply, and not
-    /// because of an error that names it.
+    /// Whether one of the messages was skipped only because of a connection reset or a missing
+    /// reply, without an error that names it as the cause.
     is_inferred: bool,
 }
 
@@ -102,10 +103,11 @@ pub(super) struct BadRecords {
     series: Option<SkipSeries>,
     refusals: OffsetTally,
     resets: OffsetTally,
-    /// How often a series that began at an offset was undone.
+    /// How often the skips that began at one offset were undone, because the destination turned out
+    /// to be at fault.
     undone_series: OffsetTally,
-    /// How often the evidence against that offset was disregarded since; see
-    /// [`BadRecords::should_disregard`].
+    /// How often, since skips were last undone, missing replies or connection resets have pointed
+    /// to the message at that offset without making the feed skip it.
     ignored: OffsetTally,
 }
 
@@ -129,14 +131,15 @@ impl BadRecords {
         self.dead_letters.iter_mut().for_each(|dead_letters| dead_letters.abandon());
     }
 
-    /// Forgets the counted resets, because a destination that accepts no connections explains them.
+    /// Forgets the connection resets that were counted against a message. The destination accepts
+    /// no connections at all, so the message was probably not their cause.
     pub fn handle_outage(&mut self) {
         self.resets = OffsetTally::default();
     }
 
-    /// Whether to disregard that missing replies or resets blame the message at `offset`. Each
-    /// undone series doubles how often they are disregarded, so that a good message is rarely
-    /// skipped just as an outage ends.
+    /// Whether to keep retrying the message at `offset`, although missing replies or connection
+    /// resets suggest that it is bad. Each time a skip of it was undone, twice as much evidence is
+    /// needed, so that a good message is rarely skipped just as an outage ends.
     pub fn should_disregard(&mut self, offset: u64) -> bool {
         let OffsetTally { offset: at, count } = self.undone_series;
         at == offset && count > 0 && self.ignored.add(offset) <= 2 << count.min(20)
@@ -190,8 +193,8 @@ pub(super) fn handle_reset(parts: &mut FeedParts, detail: String) {
 }
 
 /// Handles a send that got no reply and was not appended. If the messages just before it were
-/// skipped for the same kind of failure, the destination is at fault and not they, so the skips are
-/// undone.
+/// skipped for the same kind of failure, the fault lies with the destination and not with those
+/// messages, so the skips are undone.
 pub(super) fn handle_silence(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     let Some(series) = open_series(parts).filter(|series| series.is_inferred) else {
         return Continue(());
@@ -296,8 +299,8 @@ fn skip(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     parts.checkpoint.skip_message(ctx);
     series.offsets.end += 1;
     series.is_inferred |= matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
-    // After a skip that was only inferred, the next message is sent alone, because its outcome
-    // decides whether the skip stands.
+    // If a message was skipped only because of a connection reset or a missing reply, the next
+    // message is sent alone. If that send fails in the same way, the skip is undone.
     parts.destination.handle_skipped(offset, series.is_inferred);
     parts.bad_records.series = Some(series);
     parts.bad_records.refusals = OffsetTally::default();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::shard::event::ConnId;
 use crate::status::bottleneck::{Bottleneck, LONG_PATH};
 
+/// The number of status reports whose samples make up one diagnosis.
 const SAMPLES: u32 = 8;
 /// Packet loss is blamed only if at least this many packets were lost or out of order in all
 /// samples together.
@@ -26,8 +27,9 @@ pub(crate) struct TcpCounters {
     pub round_trip: Duration,
     pub retransmitted: u64,
     pub out_of_order: u64,
-    /// The microseconds during which bytes were unacknowledged. The next two fields count how much
-    /// of that time the peer's window or our send buffer was full.
+    /// The microseconds during which the socket had sent bytes that TCP had not yet acknowledged.
+    /// The next two fields count for how much of that time the peer's receive window or our send
+    /// buffer was full.
     pub sending: u64,
     pub window_full: u64,
     pub buffer_full: u64,
@@ -57,7 +59,7 @@ impl AddAssign for TcpCounters {
     }
 }
 
-/// What the driver has measured since the previous snapshot.
+/// The CPU use and the TCP counters that the driver has measured since the previous status report.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {
     /// The part of one CPU that the shard has used.
@@ -84,11 +86,11 @@ pub(crate) struct Sample {
     pub cpu: f64,
     pub upstream: TcpCounters,
     pub downstream: TcpCounters,
-    /// See [`ReadPool::is_capped`](super::read_pool::ReadPool::is_capped).
+    /// Whether `max_upstream_connections` keeps the feeds from reading more.
     pub is_capped: bool,
-    /// See [`ReadPool::is_growing`](super::read_pool::ReadPool::is_growing).
+    /// Whether read-ahead connections were opened so recently that their effect is not known yet.
     pub is_growing: bool,
-    /// See [`crate::pacing::Grant::is_link_full`].
+    /// Whether pacing has found that the network link from upstream is fully used.
     pub is_upstream_link_full: bool,
     pub is_downstream_link_full: bool,
 }
@@ -137,8 +139,8 @@ impl Sample {
         let (up, down) = (self.upstream, self.downstream);
         let [reply, memory, ack, sole] = self.feeds;
         let (reply, is_far) = (reply + sole, up.round_trip >= LONG_PATH);
-        // Check for loss first: after a lost packet, the ranges behind it arrive together and then
-        // wait for acks, which looks like a slow destination.
+        // Check for packet loss first. After a lost packet, the read-ahead replies that were held
+        // up arrive together and then wait for acks, which looks like a slow destination.
         let is_lossy = is_far && up.out_of_order >= LOSSES;
         let is_sending = ack > reply * if is_lossy && down.round_trip < LONG_PATH { 3 } else { 1 };
         if self.cpu >= SATURATED {

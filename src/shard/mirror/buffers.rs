@@ -1,6 +1,7 @@
-//! The memory that a mirror feed holds. It has three kinds: buffers for polled messages, a *loan*
-//! from the shard's reserve for the replies to queries, and the *oversize permit*, which lets one
-//! feed in the whole daemon hold a message that exceeds its shard's buffers.
+//! The memory that a mirror feed holds. It has three kinds: buffers for polled messages, memory
+//! that is borrowed from the shard's reserve for the replies to queries, and the *oversize permit*,
+//! which lets one feed in the whole daemon hold a message that exceeds its shard's buffers. A
+//! *query* is a small request that inspects a log or a topic, and whose reply is not copied.
 //!
 //! When a feed goes back to resume, replies to its earlier requests still arrive. Their memory
 //! stays booked until the last one has ended, so the budget never counts less than is in use.
@@ -14,17 +15,18 @@ use crate::shard::pipeline::conns::TOPIC_REPLY;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
 
-/// The size of the loan for a resume: the compared messages, plus room for their record headers. It
-/// also covers the alternatives, which are four lookups (the topic and the nodes of both sides) or
-/// [`VOTES_AT_ONCE`] votes.
+/// The bytes that a resume borrows from the shard's reserve: enough for the compared messages and
+/// their record headers. At other steps the same memory holds four lookups (the topic and the nodes
+/// of both sides), or the end offsets from [`VOTES_AT_ONCE`] nodes.
 const QUERY_BYTES: u64 = COMPARE_BYTES + 64 * 1024;
 /// How many nodes a resume queries for the end offset at once.
 pub(super) const VOTES_AT_ONCE: usize = 4;
-/// The largest reply to a vote. It holds a topic's description from a 0.9 server. From a 0.10
-/// server, only the short reply that the topic is missing is needed.
+/// The largest reply from a node that is asked for the partition's end offset. A 0.9 server answers
+/// with the topic's whole description. From a 0.10 server, only the short reply that the topic is
+/// missing is needed.
 pub(super) const VOTE_REPLY: u64 = QUERY_BYTES / VOTES_AT_ONCE as u64;
-/// The largest reply with a cluster's list of nodes. The two lists share what the two topic lookups
-/// leave of the loan.
+/// The largest reply with a cluster's list of nodes. A resume has two such lists and two topic
+/// lookups in flight, and all four must fit into the memory that it has borrowed.
 pub(super) const ROSTER_REPLY: u64 = QUERY_BYTES / 2 - TOPIC_REPLY;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +44,8 @@ pub(super) struct FeedBuffers {
     /// The bytes that the shard's budget has booked for this feed's polled messages.
     pub polls: Reservation,
     permit: OversizePermit,
-    /// Whether a probe of the destination is using the feed's loan. Other queries wait for its
-    /// reply.
+    /// Whether a poll that checks for an empty destination is using the memory that the feed has
+    /// borrowed from the shard's reserve. Other queries wait for its reply.
     is_probing: bool,
     /// Whether all memory is to be released as soon as no request is in flight.
     pub is_abandoned: bool,
@@ -86,7 +88,8 @@ impl FeedBuffers {
         }
     }
 
-    /// Borrows room for the reply to a probe, unless the feed has a loan or would have to wait.
+    /// Borrows memory for the reply to a poll that checks for an empty destination. Returns false
+    /// if the feed has already borrowed memory, or would have to wait for it.
     pub fn begin_probe(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
         let is_lent = ctx.budget.reserve.borrow_now(self.feed, Use::Question, bytes);
         self.is_probing |= is_lent;

@@ -27,15 +27,15 @@ use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::time::Millis;
 
 /// Prepares `entry` for a copy that starts at destination offset `end`. If that is 0, trailing
-/// repeat records of one message are removed, because they would be read as an open question about
-/// a sole message.
+/// repeat records of one message are removed. Such a record would otherwise be read as the marker
+/// that the only copied message is missing at the destination (see the module's description).
 pub(crate) fn forget_sole_message(entry: &mut FeedState, end: u64) {
     while entry.repeats.pop_if(|repeat| end == 0 && repeat.len() == 1).is_some() {}
 }
 
 pub(super) struct MirrorCheckpoint {
     entry: FeedState,
-    /// Translates between upstream and destination offsets. `entry.deltas` is its saved form.
+    /// Translates between upstream and destination offsets. It is saved as the entry's deltas.
     map: OffsetMap,
     /// Whether each upstream offset has a known destination offset. This is false with balanced
     /// partitions.
@@ -56,7 +56,8 @@ pub(super) struct MirrorCheckpoint {
     /// still append that send for a while.
     lost_send_at: Option<Millis>,
     /// The number of acked messages that the destination later lost and that were not yet copied
-    /// again. Status adds them to the saved count, so that its counter never falls.
+    /// again. The status report adds them to the saved count of copied messages, so that the
+    /// reported counter never falls.
     lost_after_ack: u64,
     last_error: String,
     /// Why the current epoch began. It is kept apart from `last_error`, which a later error may
@@ -248,8 +249,9 @@ impl MirrorCheckpoint {
 
     /// Starts the copy again after the destination was lost: upstream offset `start` lands at
     /// offset `end` of the topic created at `created_at`. Uncopied messages below `start` are
-    /// recorded as a gap. `stray_messages` messages reached the destination after its loss, and are
-    /// recorded as repeats if they are sent again.
+    /// recorded as a gap. `stray_messages` is the number of messages that were appended to the
+    /// destination after its loss. If they are sent again, they are recorded as duplicates (a
+    /// repeat record).
     pub fn refill(
         &mut self,
         ctx: &Ctx<'_>,
@@ -340,8 +342,8 @@ impl MirrorCheckpoint {
     /// `end`, and records the offsets in between as a gap.
     pub fn skip(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
         let from = self.entry.position;
-        // A sole message is not recorded as a gap yet, because only the next append shows whether
-        // it was lost.
+        // If the only copied message is missing at the destination, it is not recorded as a gap
+        // yet. Only the next append shows whether it was lost or removed by retention.
         let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
@@ -443,14 +445,16 @@ impl MirrorCheckpoint {
         self.needs_urgent_save = true;
     }
 
-    /// The upstream offset of the sole message, while it is unknown whether that was lost or has
-    /// expired. See the module's description.
+    /// If exactly one message was copied and the destination's log is now empty, returns that
+    /// message's upstream offset, until it is known whether the message was lost or removed by
+    /// retention.
     pub fn sole_message(&self) -> Option<u64> {
         let repeat = self.entry.repeats.last().filter(|repeat| repeat.len() == 1)?;
         (self.expected_end() == Some(0) && self.maps_offsets).then_some(repeat.first)
     }
 
-    /// Records that the sole message was lost, because the destination has assigned offset 0 again.
+    /// Records that the only copied message was lost, which is certain once the destination has
+    /// assigned offset 0 again.
     pub fn sole_message_was_lost(&mut self, ctx: &Ctx<'_>) {
         let Some(offset) = self.sole_message() else { return };
         forget_sole_message(&mut self.entry, 0);
@@ -459,8 +463,8 @@ impl MirrorCheckpoint {
         }
     }
 
-    /// Records that retention had removed the sole message, because the destination has continued
-    /// at offset 1.
+    /// Records that retention had removed the only copied message, which is certain once the
+    /// destination has continued at offset 1.
     pub fn sole_message_had_expired(&mut self) {
         let Some(offset) = self.sole_message() else { return };
         if offset < self.entry.position {
@@ -481,8 +485,9 @@ impl MirrorCheckpoint {
     fn record_gap(&mut self, gap: Gap, missing: u64) {
         self.record_error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
         self.entry.record_gap(gap, missing);
-        // Messages that the destination lost and that lie in this gap will never be copied again,
-        // so they return to the saved count now.
+        // Messages that the destination lost and that lie in this gap will never be copied again.
+        // They were subtracted from the saved count of copied messages until then, so add them back
+        // now.
         self.count_copied(missing.min(self.lost_after_ack));
     }
 

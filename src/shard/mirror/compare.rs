@@ -27,7 +27,8 @@ use crate::status::reason;
 const COMPARE_MESSAGES: u64 = 16;
 /// The most bytes that are compared at once. A larger message needs the oversize permit.
 pub(super) const COMPARE_BYTES: u64 = 1024 * 1024;
-/// Bytes of a message's header and of its part of a record header.
+/// The header bytes to allow for each message: its own header, and a record header in case the
+/// message is alone in its record.
 const MESSAGE_OVERHEAD: u64 = 48 + 256;
 
 /// The result of one step of a comparison.
@@ -53,10 +54,10 @@ pub(super) struct Comparison {
     /// The destination offset at which the compared messages end. It is the end of the log, unless
     /// a new hole or messages that upstream never had come last.
     end: u64,
-    /// Whether the destination has messages after `end` that upstream never had, and that an
-    /// operator has accepted.
+    /// Whether the destination has messages after the compared ones that upstream never had, and
+    /// that an operator has accepted.
     has_unshared: bool,
-    /// The upstream offset that corresponds to `end`.
+    /// The upstream offset that corresponds to the end of the compared destination messages.
     pub position: u64,
     /// Whether the destination's last messages were found upstream, and were equal.
     pub has_match: bool,
@@ -134,8 +135,8 @@ impl Comparison {
             return ComparisonOutcome::Equal(None);
         }
         if self.has_sole_message(checkpoint) {
-            // It is unknown whether the sole message was lost or has expired. The destination's
-            // first offset shows which.
+            // The only copied message was missing at the destination. The destination's first
+            // offset shows whether it was lost or removed by retention.
             return ComparisonOutcome::Poll(PartitionQuery::one(
                 Purpose::CompareSaved,
                 PollFrom::First,
@@ -188,7 +189,8 @@ impl Comparison {
         }
     }
 
-    /// Whether the comparison assumes a hole that only equal messages can confirm.
+    /// Whether the comparison assumes a hole in the destination's log that is not certain. The
+    /// assumption is kept only if the messages after the hole equal those upstream.
     fn is_tentative(&self) -> bool {
         matches!(self.tail.hole, Some(Hole::Possible { .. })) && self.hole.is_some()
     }
@@ -256,7 +258,7 @@ impl Comparison {
             let detail = format!("asked for the message before {end}, got {last}");
             return retry_later(reason::DESTINATION_NOT_READY, detail);
         }
-        // Keep only the messages from the last piece of the offset map, because only those have
+        // Keep only the messages since the last change of the delta, because only those have
         // consecutive upstream offsets.
         self.destination_tail.retain(|(offset, _)| *offset >= target(&piece));
         let first = self.destination_tail.first().map_or(last, |(offset, _)| *offset);
@@ -393,8 +395,9 @@ impl Comparison {
         if history.is_short_within_grace(ctx.now.mono) || history.may_lag(ctx) {
             return recheck(reason, detail);
         }
-        // If an assumed hole is dropped next, the log will still be too short. Keep the timer, so
-        // that the feed does not wait twice.
+        // If the comparison has only assumed a hole, it is repeated without the hole, and
+        // upstream's log will still be too short. Keep the timer, so that the feed does not wait
+        // for `reset_grace` twice.
         if !self.is_tentative() {
             history.forget_short_log();
         }

@@ -26,8 +26,9 @@ use crate::shard::pipeline::conns::{Reach, TOPIC_REPLY, look_up};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
 
-/// Of this many sends without an answer, the last one is a description. If that gets no answer
-/// either, the topic is at fault, and the message is tried again.
+/// Every this many sends without a reply, the dead letter holds only a description of the message.
+/// If that gets no reply either, the dead-letter topic is at fault and not the content, so the next
+/// send holds the message again.
 const MOST_UNANSWERED_SENDS: u32 = 4;
 
 pub(super) enum DeadLetterProgress {
@@ -57,7 +58,7 @@ enum DeadLetterStep {
     CreateTopic,
 }
 
-/// The attempts for one message.
+/// The state of the attempts to write the dead letter for one bad message.
 #[derive(Debug, Default)]
 struct LetterAttempts {
     offset: u64,
@@ -232,7 +233,8 @@ impl DeadLetters {
         DeadLetterProgress::Pending
     }
 
-    /// Chooses the next node, if the cluster has several.
+    /// Reports the attempt as failed, and chooses another node for the next one if the cluster has
+    /// several.
     fn try_next_node(&mut self, parts: &FeedParts, ctx: &Ctx<'_>, why: &str) -> DeadLetterProgress {
         let all = ctx.conns.nodes(parts.destination.conn()).map(Nodes::to_try).unwrap_or_default();
         let last = self.node.take().map(|(index, _)| index);

@@ -33,7 +33,7 @@ pub(super) struct UnansweredSend {
 struct LatestSend {
     frame_len: usize,
     messages: u32,
-    /// See [`UnansweredSend::acked_before`].
+    /// When the destination had last acked any feed of the source, at the time of this send.
     acked_before: Option<Millis>,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct Destination {
     latest_send: LatestSend,
     /// The batch of a send whose outcome is unknown.
     lost_batch: Option<BatchExtent>,
-    /// Whether the destination had the chance to answer the lost send. If the connection ended for
-    /// another reason, the missing reply says nothing about the messages.
+    /// Whether the destination had the chance to answer the send whose outcome is unknown. If the
+    /// connection ended for another reason, the missing reply is no evidence that a message is bad.
     is_unanswered: bool,
     /// The connection ended during the latest send, and the shard has not yet said why.
     awaits_conn_error: bool,
@@ -214,8 +214,9 @@ impl Destination {
         self.resets.refused_message()
     }
 
-    /// While the destination resets the connection on the message at `position`, returns a
-    /// condition that says so. Otherwise status would alternate between connecting and resuming.
+    /// While the destination keeps resetting the connection on the message at `position`, returns a
+    /// condition that says so in place of the feed's `own`. Otherwise the feed's status would
+    /// alternate between connecting and resuming, and hide the cause.
     pub fn explain_resets(&self, conns: &Conns, position: u64, own: Condition) -> Condition {
         let Some(frame_len) = self.refused_frame_len() else { return own };
         let is_reset = own.reason == reason::DESTINATION_UNREACHABLE.code

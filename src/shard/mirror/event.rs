@@ -6,8 +6,9 @@ use crate::statefile::held_topics::TopicHold;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum MirrorEvent {
-    /// What the control file holds for this partition: its fixed start, and the cause and detail of
-    /// its open stop. The event is sent before the feed is added.
+    /// What the source's control file has saved for this partition: the offset at which its copy
+    /// starts, and the cause and detail of a stop that is not resolved yet. The event is sent
+    /// before the feed is added.
     Recalled { start: Option<FixedStart>, stop: Option<(StopCause, String)> },
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.
@@ -38,8 +39,8 @@ pub(crate) struct FixedStart {
     pub created_at: u64,
     /// Everything below the offset was copied by Iggy's connector.
     pub is_imported: bool,
-    /// The offset was found from a time in `initial_offset`. The feed treats it like a fixed
-    /// `latest`.
+    /// Whether the offset was found from a time in `initial_offset`. The feed then treats it like a
+    /// start that was saved for `latest`.
     pub is_timed: bool,
     pub offset: u64,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.

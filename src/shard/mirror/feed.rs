@@ -4,7 +4,7 @@
 //! ```text
 //! Waiting ─▶ Resuming ─▶ Saving ─▶ Copying ─▶ Closing ─▶ Ended
 //!    ▲          │                     │
-//!    └── Held ◀─┴─────────────────────┘ a lost connection, a refusal, an unknown outcome
+//!    └──────────┴─────────────────────┘ a lost connection, a refusal, an unknown outcome
 //! ```
 //!
 //! Every way back to copying leads through resume, which reads the destination before any send.
@@ -105,7 +105,7 @@ impl Feed {
         &self.poller.buffer_wait
     }
 
-    /// Lends the feed to the code that watches idle topics for new messages.
+    /// Returns the view of this feed that the shard needs to check its idle topic for new messages.
     pub fn watched(&mut self) -> Watched<'_> {
         Watched { parts: &mut self.parts, is_copying: self.stage == FeedStage::Copying }
     }
@@ -348,8 +348,9 @@ impl Feed {
         self.stage = next;
     }
 
-    /// Restarts the grace periods of the side that `conn` leads to. A short log or a missing topic
-    /// is believed only if it lasts, and time without a connection must not count.
+    /// Restarts the grace periods of the side that `conn` leads to. The feed acts on a log that is
+    /// too short or a topic that is missing only if that lasts for a while, and time without a
+    /// connection must not count.
     fn restart_grace_periods(&mut self, conn: ConnId) {
         if conn == self.parts.upstream.conn() {
             self.parts.upstream.restart_grace_periods();
@@ -618,7 +619,8 @@ impl Feed {
         self.poller.awaited(&self.parts).filter(|_| self.stage == FeedStage::Copying)
     }
 
-    /// The cause of the stop that the feed's status shows, if that stop has one.
+    /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
+    /// returns that cause.
     pub fn stop_cause(&self) -> Option<(FeedId, StopCause)> {
         Some((self.parts.config.id, self.parts.health.stop_cause()?))
     }

@@ -1,8 +1,9 @@
 //! Acts on what the control thread's regular lookups show about a feed's topics.
 //!
 //! An idle feed sends nothing, so it would not notice by itself that its destination was purged or
-//! that another producer writes to it. A *probe* is a small poll of the destination that checks
-//! such a finding.
+//! that another producer writes to it. Where a lookup alone cannot be trusted, the feed checks with
+//! a small poll whether the destination is really empty. A *balanced* copy is one for which the
+//! server chooses the destination partition of each batch.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
@@ -19,12 +20,14 @@ use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 use crate::time::{Millis, Now};
 
-/// The reply limit of a probe, without the message that it may return.
+/// The reply limit, in bytes, of a poll that checks whether the destination is empty. The size of a
+/// message that the poll may return is added to it.
 const PROBE_REPLY: u64 = 4096;
-/// A probe polls this far beyond the destination's end, so that it returns no message even if sends
-/// are appended meanwhile.
+/// A poll that checks whether the destination is empty starts this many offsets beyond the expected
+/// end, so that it returns no message even if sends are appended meanwhile.
 const PROBE_DISTANCE: u64 = 1 << 32;
-/// The offset that a probe polls in a partition whose end is unknown.
+/// The offset to poll in order to learn a partition's end without reading a message, when no end is
+/// known.
 const BEYOND_ANY_END: u64 = 1 << 62;
 
 #[derive(Debug, Default)]
@@ -35,12 +38,14 @@ pub(super) struct ControlFindings {
     pub end: Option<u64>,
     /// The detail to stop with, if the upstream topic is itself a copy of the destination.
     pub loop_detail: Option<String>,
-    /// The destination partitions of a balanced copy that are yet to be probed.
+    /// With balanced partitions, the destination partitions that are yet to be checked for
+    /// messages.
     unprobed: Range<u32>,
     emptiness: Option<Emptiness>,
 }
 
-/// A period in which a balanced copy's destination has shown no sign of its messages.
+/// A period in which the destination topic has appeared empty, although messages were copied to it
+/// with balanced partitions.
 #[derive(Clone, Copy, Debug)]
 struct Emptiness {
     since: Millis,
@@ -101,8 +106,8 @@ impl ControlFindings {
 
     /// Handles a lookup that shows an empty destination. The lookup may not include a recent ack,
     /// so only a resume decides whether the copies are gone. A 0.10 node that has no replica of the
-    /// partition always shows it as empty. There the feed first probes the primary, and goes on
-    /// copying meanwhile.
+    /// partition always shows it as empty. There the feed first polls the partition's primary for
+    /// its end offset, and goes on copying meanwhile.
     fn check_empty(
         &mut self,
         parts: &mut FeedParts,
@@ -119,7 +124,8 @@ impl ControlFindings {
         if !ctx.conns.is_up(parts.destination.conn()) {
             return Continue(());
         }
-        // A balanced copy writes to all partitions, so it probes them one after the other.
+        // With balanced partitions the feed writes to all of them, so it checks one after the
+        // other.
         if parts.config.is_balanced() {
             if !parts.buffers.is_probing() {
                 self.unprobed = 0..partitions;
@@ -149,8 +155,9 @@ impl ControlFindings {
         Continue(())
     }
 
-    /// Probes the next partition of a balanced copy. If there is no memory for the reply, the next
-    /// lookup starts all probes again.
+    /// Polls the next destination partition of a balanced copy to see whether it is empty. If there
+    /// is no memory for the reply, the next lookup starts the checks again from the first
+    /// partition.
     fn probe_next(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
         if let Some(partition) = self.unprobed.next()
             && parts.buffers.begin_probe(ctx, PROBE_REPLY)
@@ -162,9 +169,10 @@ impl ControlFindings {
         }
     }
 
-    /// Handles the reply to a probe. If the partition is not empty, or a send is on its way whose
-    /// ack will tell, nothing follows. Otherwise the feed resumes, or a balanced feed probes the
-    /// next partition.
+    /// Handles the reply to a poll that checks whether the destination is empty. Nothing more is
+    /// done if the partition has had messages, or if a send is pending, because its ack will show
+    /// the end offset. Otherwise the feed resumes or, with balanced partitions, checks the next
+    /// partition.
     pub fn handle_probe(
         &mut self,
         parts: &mut FeedParts,

@@ -24,7 +24,8 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
-/// The next poll that explains a jump.
+/// The next poll to send in order to find out why upstream returned a higher offset than was
+/// requested.
 #[derive(Clone, Copy, Debug, Default)]
 enum JumpQuery {
     /// The first message of the log.
@@ -48,7 +49,8 @@ enum ExplainedJump {
 
 #[derive(Debug, Default)]
 pub(super) struct GapDetector {
-    /// The offset that a poll jumped to, until the queries explain it.
+    /// The unexpectedly high offset that a poll returned, until further polls show whether the
+    /// offsets before it are a gap or a hole.
     jump: Option<u64>,
     query: JumpQuery,
     is_querying: bool,
@@ -57,7 +59,8 @@ pub(super) struct GapDetector {
     /// The cursor at which a gap was seen once. It is accepted only if a new connection shows it
     /// too.
     seen_at: Option<u64>,
-    /// The explained jump. The position moves only once every message before it has been acked.
+    /// The gap or hole that was found. The position moves past it only once every message before it
+    /// has been acked.
     skip: Option<ExplainedJump>,
 }
 
@@ -246,8 +249,8 @@ impl GapDetector {
         Continue(())
     }
 
-    /// Moves the position over an explained jump, once every message before it has been acked. The
-    /// changed offset map is saved before the next send.
+    /// Moves the position over the gap or hole that was found, once every message before it has
+    /// been acked. The changed offset map is saved before the next send.
     pub fn skip_when_acked(&mut self, parts: &mut FeedParts, ctx: &Ctx<'_>) -> Flow {
         let end = parts.destination.writer().next_offset();
         match self.skip.take_if(|_| parts.destination.writer().is_empty()) {
@@ -260,10 +263,10 @@ impl GapDetector {
     }
 }
 
-/// Whether a log that begins at `earliest` has lost all copied messages in a crash. After a crash,
-/// a server continues at the end of the block of offsets that it had reserved. A partition that has
-/// kept nothing was never stopped in order, so those blocks have their regular bounds, and
-/// `earliest` is one of them.
+/// Whether a log that begins at `earliest` has lost all copied messages in a crash. A server
+/// reserves offsets in blocks, and after a crash it continues at the end of the reserved block.
+/// Only a clean shutdown shifts the block boundaries, and it would have stored the messages. A log
+/// that has lost everything therefore begins exactly at a regular block boundary.
 fn has_lost_everything(parts: &FeedParts, earliest: u64) -> bool {
     let has_read =
         parts.upstream.reader().last_read().is_some() || parts.checkpoint.entry().last.is_some();

@@ -11,7 +11,8 @@ use crate::time::{Millis, Now};
 
 pub(super) struct FeedHealth {
     condition: Condition,
-    /// Belongs to `condition`, and is cleared whenever that is replaced.
+    /// The cause of the stop that `condition` reports, if any. It is cleared whenever the condition
+    /// is replaced.
     stop_cause: Option<StopCause>,
     /// Consecutive attempts that did not move the position.
     failures: u32,
@@ -20,9 +21,9 @@ pub(super) struct FeedHealth {
     /// While messages wait to be copied: the position, and since when it has not moved. A retry
     /// does not restart this time.
     pending: Option<(u64, Millis)>,
-    /// Since when the feed has waited for its turn on a full link. That time is no stall: among
-    /// many partitions a turn may be minutes away. If the link does not move at all, the feeds that
-    /// have their turn report it.
+    /// Since when pacing has made the feed wait because the network link is fully used. That time
+    /// does not count as a stall, because among many partitions a feed may wait for minutes. If the
+    /// link carries nothing at all, the feeds that have requests in flight report the stall.
     queued_since: Option<Millis>,
 }
 
@@ -81,8 +82,8 @@ impl FeedHealth {
         }
     }
 
-    /// Records whether the feed waits for its turn on a full link, and keeps that time from
-    /// counting as a stall.
+    /// Records whether pacing makes the feed wait because the network link is fully used, and keeps
+    /// that time from counting as a stall.
     pub fn set_queued(&mut self, now: Millis, is_queued: bool) {
         let earlier = std::mem::replace(&mut self.queued_since, is_queued.then_some(now));
         if let (Some(queued_since), Some((_, since))) = (earlier, &mut self.pending) {

@@ -38,8 +38,8 @@ pub(super) struct UpstreamHistory {
     conn: ConnId,
     /// Set if the next resume must start a new copy.
     pub new_copy: Option<NewCopyCause>,
-    /// The start that the control thread has fixed for this partition. It is cleared once the feed
-    /// has a position.
+    /// The start offset that the control thread chose and saved when it first saw this partition.
+    /// It is cleared once the feed has a position.
     pub fixed_start: Option<FixedStart>,
     /// Whether the feed has tried to read the message before the start of the copy.
     pub has_tried_anchor: bool,

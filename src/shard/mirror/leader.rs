@@ -28,7 +28,8 @@ pub(super) struct DestinationLeader {
     rotation: Rotation,
     /// Redirects that were followed since the latest resume finished.
     redirects: u32,
-    /// Whether the feed holds connections to other nodes, for a quorum read or a dead letter.
+    /// Whether the feed holds temporary connections to other nodes, to ask them for the partition's
+    /// end offset or to write a dead letter.
     is_visiting: bool,
     /// Whether the next resume must begin at a configured address.
     must_return: bool,
@@ -73,8 +74,8 @@ impl DestinationLeader {
         let Some(node) = ctx.conns.slot(self.conn).guest() else {
             let created_at = info.map(|info| info.created_at);
             if std::mem::replace(&mut self.trusted_created_at, created_at) != created_at {
-                // The topic has changed, so the comparisons that put nodes into quarantine no
-                // longer apply.
+                // The topic has changed. Nodes that were avoided for showing a different topic may
+                // be right after all, so forget them.
                 self.quarantine = NodeQuarantine::default();
             }
             return Continue(());
@@ -119,8 +120,9 @@ impl DestinationLeader {
         self.conn = self.dialer.assign(ctx, node);
     }
 
-    /// Claims the current connection for this busy feed. If another feed has claimed it, this one
-    /// moves to an unclaimed connection to the same server, and has to resume there.
+    /// Claims the current connection for this feed, which has a large backlog and needs a TCP
+    /// window of its own. If another feed has claimed it, this one moves to an unclaimed connection
+    /// to the same server, and has to resume there.
     pub fn claim_conn(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         let (feed, conns) = (self.dialer.feed, &*ctx.conns);
         let own = conns.slot(self.conn);

@@ -24,7 +24,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::status::reason;
 
-/// The most nodes without an answer that a status detail names.
+/// A status detail lists at most this many of the nodes that did not answer.
 const MOST_NAMED_NODES: usize = 3;
 
 /// The state of the search for the node to send to.
@@ -100,22 +100,24 @@ pub(super) fn confirm_absence(
     QuorumRead { created_at, absent: Some(detail), ..QuorumRead::default() }.ask_voters(parts, ctx)
 }
 
-/// Asks all other nodes, the *voters*, about the partition. They are tried at their configured
-/// addresses and, if that gives no majority, at their advertised ones.
+/// Asks all other nodes of the cluster about the partition, in order to get an answer from a
+/// majority. The nodes are tried at their configured addresses and, if that gives no majority, at
+/// their advertised ones.
 #[derive(Debug, Default)]
 pub(super) struct QuorumRead {
     /// The creation time of the expected topic.
     created_at: u64,
-    /// The detail of the missing topic, if the nodes are asked whether it is gone and not where the
-    /// partition ends.
+    /// Set if the nodes are asked whether the topic is gone, instead of where the partition ends.
+    /// The text is the status detail that describes the missing topic.
     absent: Option<String>,
     /// Which set of addresses is being asked, as an index into [`Nodes::voters`].
     address_set: usize,
     is_advertised: bool,
-    /// Whether the feed's current node is in that set, and so counts towards the majority.
+    /// Whether the feed's current node is among the addresses being asked, and so counts towards
+    /// the majority.
     counts_current: bool,
     votes: Vec<Vote>,
-    /// The most nodes that answered in any earlier set, for the status detail.
+    /// The most nodes that answered at any set of addresses tried before, for the status detail.
     most_heard: Heard,
 }
 
@@ -129,7 +131,7 @@ struct Vote {
 }
 
 impl Vote {
-    /// The voter's address, and the peer address that it resolved to. Until the connection is up,
+    /// The node's address, and the peer address that it resolved to. Until the connection is up,
     /// both are the same.
     fn place(&self, ctx: &Ctx<'_>) -> Place {
         let peer = ctx.conns.slot(self.conn).place().map_or(&self.address, |place| &place.peer);
@@ -164,7 +166,7 @@ impl QuorumRead {
         self.advance(parts, ctx)
     }
 
-    /// Queries the voters that are connected, and decides once all have answered or cannot.
+    /// Queries the nodes that are connected, and decides once each node has answered or failed.
     pub fn advance(mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
         let mut free = VOTES_AT_ONCE - self.votes.iter().filter(|vote| vote.is_in_flight).count();
         for vote in self.votes.iter_mut().filter(|vote| vote.answer.is_none() && !vote.is_in_flight)
@@ -186,7 +188,7 @@ impl QuorumRead {
         self.decide(parts, ctx)
     }
 
-    /// Records a voter's reply. [`QuorumRead::advance`] follows.
+    /// Records one node's reply. The caller must then call [`QuorumRead::advance`].
     pub fn handle_reply(
         &mut self,
         parts: &mut FeedParts,
@@ -213,8 +215,8 @@ impl QuorumRead {
         vote.answer = Some(answer.map(|end| Shown { place: vote.place(ctx), end }));
     }
 
-    /// Counts the votes. Both an end offset and a missing topic need a majority, and a single node
-    /// that has the topic disproves that it is missing.
+    /// Evaluates the nodes' answers. Both an end offset and a missing topic need a majority, and a
+    /// single node that has the topic disproves that it is missing.
     fn decide(mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<LeaderSearch> {
         let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
             return Break(Transition::ResumeAgain);

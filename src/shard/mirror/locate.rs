@@ -25,8 +25,9 @@ use crate::shard::pipeline::context::Ctx;
 use crate::statefile::LastMessage;
 use crate::status::reason;
 
-/// The oldest message shows a purge only if it is at least this much newer than the fixed start.
-/// The margin is needed because the two times come from different clocks.
+/// The log counts as purged since the start offset was saved only if its oldest message was
+/// appended at least this much later. The margin is needed because the two times come from
+/// different clocks.
 const CLOCK_MARGIN_MICROS: u64 = 2_000_000;
 
 #[derive(Debug)]
@@ -37,9 +38,10 @@ pub(super) struct StartSearch {
     initial: InitialOffset,
     /// The start that the first poll suggests, and that the second poll must confirm.
     candidate: Option<u64>,
-    /// While the oldest message is polled to rule out a purge: the fixed start and the log's end.
+    /// While the oldest message is polled to rule out a purge: the start offset that the control
+    /// thread saved, and the log's end.
     checking: Option<(FixedStart, u64)>,
-    /// While the anchor is polled: the start offset.
+    /// The chosen start offset, while the message before it is being polled.
     anchoring: Option<u64>,
 }
 
@@ -142,7 +144,8 @@ impl StartSearch {
         retry_later(reason::WAITING_UPSTREAM, detail)
     }
 
-    /// Chooses between the start that was fixed earlier, if any, and the one that was just `found`.
+    /// Chooses between the start offset that the control thread saved earlier, if any, and the one
+    /// that was just `found`.
     fn choose(&mut self, history: &mut UpstreamHistory, found: u64) -> StartStep {
         let fixed = history.fixed_start.filter(|fixed| fixed.created_at == history.created_at());
         let offset = match fixed {
@@ -151,16 +154,18 @@ impl StartSearch {
                 self.checking = Some((fixed, found));
                 return StartStep::Poll(PollFrom::First);
             }
-            // The fixed offset was computed from a message count, which can be out of date.
+            // The saved start offset was computed from a message count, which can be out of date.
             Some(fixed) => fixed.offset.min(found),
             None => found,
         };
         self.accept(history, offset)
     }
 
-    /// Ends the search at `offset`, after reading the anchor if there can be one.
+    /// Ends the search at `offset`. If there can be a message before it, that message is polled
+    /// first, so that later polls can notice a replaced log.
     fn accept(&mut self, history: &mut UpstreamHistory, offset: u64) -> StartStep {
-        // The anchor is tried only once: it is not copied, so it must not keep the feed waiting.
+        // The message before the start is polled only once. It is not copied, so a failure to read
+        // it must not keep the feed waiting.
         if offset > 0
             && self.initial != InitialOffset::Earliest
             && !std::mem::replace(&mut history.has_tried_anchor, true)
@@ -182,8 +187,8 @@ fn anchor(polled: &Polled, start: u64) -> Option<LastMessage> {
     (last.offset == start - 1).then_some(last)
 }
 
-/// Returns the fixed start, or 0 if the log was purged since. `oldest` is the reply to a poll for
-/// the log's first message.
+/// Returns the start offset that the control thread saved, or 0 if the log was purged since.
+/// `oldest` is the reply to a poll for the log's first message.
 ///
 /// Only the time of the oldest message is examined. A server clock that runs ahead is therefore
 /// mistaken for a purge only if the whole log is younger than the difference. A short log proves no

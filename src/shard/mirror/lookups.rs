@@ -25,8 +25,8 @@ pub(super) struct SharedLookup {
     topic: TopicName,
     requested_at: Millis,
     pub info: Option<TopicInfo>,
-    /// The result of [`TopicInfo::is_unwritten`]. It is computed once, because it reads every
-    /// partition.
+    /// Whether every partition ends at offset 0 ([`TopicInfo::is_unwritten`]), as after a purge. It
+    /// is computed once, because that examines every partition.
     pub is_unwritten: bool,
 }
 
@@ -37,7 +37,8 @@ impl SharedLookup {
     }
 }
 
-/// The latest answer on each connection. Answers are kept only while feeds are queued.
+/// The latest topic lookup on each connection. Lookups are kept only while other feeds wait for
+/// memory to make their own.
 #[derive(Debug, Default)]
 pub(crate) struct Lookups(BTreeMap<ConnId, Arc<SharedLookup>>);
 

@@ -68,8 +68,8 @@ pub(super) enum Transition {
     BackOffForOutage,
     /// Have the control thread create the destination topic again.
     RecreateDestination,
-    /// Stop this feed until the operator restarts the source. With a `cause`, the feed then also
-    /// needs proof that the cause is gone.
+    /// Stop this feed until the operator restarts the source. With a `cause`, the feed copies again
+    /// only after a resume has found evidence that the cause is gone.
     Fail { reason: Reason, detail: String, cause: Option<StopCause> },
 }
 
@@ -87,7 +87,8 @@ pub(super) fn recheck<T>(reason: Reason, detail: String) -> Flow<T> {
     Break(Transition::ReportAndRecheck(reason, detail))
 }
 
-/// Stops the feed for a fault that the next resume would find again by itself.
+/// Stops the feed. No cause is saved with the stop, because the next resume would find the same
+/// fault again by itself.
 pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
     Break(Transition::Fail { reason, detail, cause: None })
 }
@@ -157,7 +158,7 @@ pub(super) struct FeedParts {
     /// The number of requests that await a reply, including abandoned ones.
     requests_in_flight: u32,
     latest_ticket: Ticket,
-    /// Whether one of those requests is a send. Unlike the writer, this still counts an abandoned
+    /// Whether a send awaits its reply. Unlike the writer, this flag still counts an abandoned
     /// send, because no second send may be in flight beside it either (I2).
     is_sending: bool,
     /// How many messages the latest [`FeedParts::query`] asked for.
@@ -337,7 +338,8 @@ impl FeedParts {
         lookup
     }
 
-    /// Sends a query, with the memory that the feed has borrowed for queries as its reply limit.
+    /// Sends a small poll that inspects a log. Its reply may be as large as the memory that the
+    /// feed has borrowed for such queries.
     pub fn query(&mut self, ctx: &mut Ctx<'_>, query: PartitionQuery) {
         let PartitionQuery { purpose, from, count } = query;
         self.latest_query_count = count;

@@ -34,9 +34,9 @@ const NOT_READY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The bytes of a poll and of its reply, without any message.
 const EMPTY_POLL_BYTES: u64 = 600;
-/// A poll that repeats the last message read asks for at least this many new ones, even if pacing
-/// allows fewer, so that the repeated message is a small part of the reply. [`send_size::LEAST`]
-/// caps their bytes.
+/// A poll that reads the last message again asks for at least this many new ones, even if pacing
+/// allows fewer, so that the repeated message is a small part of the reply. This minimum never
+/// exceeds [`send_size::LEAST`] bytes.
 const NEW_MESSAGES_PER_REPEAT: u64 = 8;
 
 /// From a distant upstream, the second poll of a backlog may already ask for this many bytes.
@@ -141,7 +141,7 @@ impl FeedPoller {
     }
 
     /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
-    /// offsets, is settled before more messages are read.
+    /// offsets, is investigated before more messages are read.
     pub fn turn(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
         self.gaps.skip_when_acked(parts, ctx)?;
         let may_read_ahead = self.may_read_ahead(parts);
@@ -188,9 +188,9 @@ impl FeedPoller {
         Continue(())
     }
 
-    /// Whether reading ahead is safe: the last message read is known, so that a range can be
-    /// checked against it, and no gap, bad record, oversize message, rate limit or outage needs
-    /// attention.
+    /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
+    /// reply can be checked against it. No gap, bad record, oversize message, rate limit or outage
+    /// may need attention.
     fn may_read_ahead(&self, parts: &FeedParts) -> bool {
         let FeedParts { upstream, destination, bad_records, buffers, .. } = parts;
         let reader = upstream.reader();
@@ -204,8 +204,8 @@ impl FeedPoller {
         is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_outage()
     }
 
-    /// Sends the next query that explains a jump in the offsets. It waits for a lookup in flight,
-    /// because both use the same borrowed memory.
+    /// Sends the next poll that finds out why upstream skipped offsets. While a topic lookup is in
+    /// flight it waits, because both use the same memory from the shard's reserve.
     fn explain_jump(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
         if !self.is_looking_up {
             self.gaps.query(parts, ctx);
@@ -233,7 +233,7 @@ impl FeedPoller {
     }
 
     /// Sizes the next poll, reserves memory for its reply and sends it, unless something makes the
-    /// feed wait. While the feed `reads_ahead`, the poll has the size of a read-ahead range.
+    /// feed wait. While the feed `reads_ahead`, the poll has the same size as a read-ahead poll.
     fn poll(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, reads_ahead: bool) {
         let now = ctx.now.mono;
         if self.needs_permit && !parts.buffers.has_permit() {
@@ -283,8 +283,8 @@ impl FeedPoller {
             return request_permit(parts, ctx);
         } else if is_progressing
             && !is_outage
-            // A large message that has no room yet must not enter this queue, or it would lose its
-            // place in the budget's fair queue.
+            // A large message that has no room yet must not join the feeds that wait for a
+            // full-sized poll, or it would lose its place in the budget's own queue for memory.
             && poll.reserve <= room.max(FEED_SHARE)
             && self.buffer_wait.queue_up(ctx, wanted)
         {
@@ -295,8 +295,8 @@ impl FeedPoller {
             // Drop the ranges that were read ahead, because they may hold the memory that this poll
             // needs.
             self.read_ahead.clear(&mut parts.buffers, ctx);
-            // A feed without progress does not queue for memory. Its next ack frees some, and
-            // triggers a turn.
+            // A feed whose sends are not being acked does not queue for memory. Its next ack frees
+            // some, and gives the feed another turn.
             if is_progressing {
                 self.wait_for_memory(parts, ctx, poll.reserve);
             }
@@ -348,8 +348,9 @@ impl FeedPoller {
         paced: PacedPoll,
     ) {
         let now = ctx.now.mono;
-        // A probe is a poll of one message that measures the delay. On a full path pacing decides
-        // the size, so a probe would only leave the link idle.
+        // Now and then a poll asks for only one message, to measure the network delay. While the
+        // link is fully used, pacing decides the size anyway, so such a poll would only waste
+        // bandwidth.
         let is_probe = parts.rtt.poll_size.wants_probe() && !ctx.conns.paths.is_full(paced.path);
         parts.rtt.is_poll_probe = is_probe;
         let poll =
@@ -485,8 +486,8 @@ impl FeedPoller {
                 parts.destination.writer_mut().push(*run);
                 self.report_running(parts, ctx);
             }
-            // Only the repeated message has arrived, although the log claims to have later ones.
-            // Keep the status that says so.
+            // Only the message that was read before has arrived, although upstream reports later
+            // ones. Keep the status that reports this problem.
             Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
             Outcome::Idle => {
                 if parts.destination.writer().is_empty() && !has_more {
@@ -667,8 +668,8 @@ impl FeedPoller {
 }
 
 /// The number of bytes to poll for. It grows with the delay to upstream. It is also at least a
-/// quarter of a send, because a feed holds at most [`PARTS_MOST`] replies, which must fill both the
-/// send in flight and the next one.
+/// quarter of the size of a send, because a feed holds at most [`PARTS_MOST`] replies, which must
+/// fill both the send in flight and the next one.
 fn poll_size(parts: &FeedParts) -> u64 {
     let most = u64::from(parts.config.plan.max_batch_bytes);
     let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);

@@ -60,10 +60,10 @@ impl PurgeDetector {
         may_have_expired || (expected_end > 0 && (is_unwritten || self.has_not_crashed(is_single)))
     }
 
-    /// Whether a topic counts as purged to which `copied` messages were sent with balanced
-    /// partitions. Retention can explain one missing message in each partition. The test is
-    /// lenient, because a balanced copy has no position that an operator could rebuild after a
-    /// stop.
+    /// Whether the destination topic counts as purged, after `copied` messages were sent to it with
+    /// balanced partitions. Retention can explain one missing message in each partition. In doubt
+    /// the topic does not count as purged, because that stops the feed, and a balanced copy has no
+    /// position that an operator could rebuild.
     pub fn explains_balanced(&self, copied: u64, has_retention: bool) -> bool {
         let expired = |partitions| if has_retention { u64::from(partitions) } else { 0 };
         self.empty_partitions.is_some_and(|partitions| copied > expired(partitions))

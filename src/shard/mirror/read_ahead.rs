@@ -24,14 +24,15 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// A range of large messages is enlarged to hold this many, because one message of each range is
-/// read twice.
+/// A read-ahead poll of large messages is enlarged to hold this many, because each such poll reads
+/// one message twice.
 const USUAL_COUNT: u64 = 16;
-/// A range of fewer messages is not worth reading.
+/// A read-ahead poll of fewer messages than this is not worth sending.
 const LEAST_COUNT: u32 = 4;
-/// One connection is opened for every this many ranges of backlog, because a login is expensive.
+/// One connection is opened for every this many read-ahead polls that the backlog needs, because a
+/// login is expensive.
 const RANGES_PER_LOGIN: u64 = 4;
-/// After a range has failed or was unusable, no new one is requested for this long.
+/// After a read-ahead poll has failed or its reply was unusable, no new one is sent for this long.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -60,7 +61,7 @@ enum RangeState {
     Arrived(Box<ReadAheadReply>),
 }
 
-/// A range that is about to be requested.
+/// A range of offsets that is about to be requested with a read-ahead poll.
 #[derive(Debug)]
 struct NextRange {
     /// The index at which it will be inserted into [`ReadAhead::ranges`].
@@ -72,7 +73,8 @@ struct NextRange {
     is_repeat: bool,
     /// The bytes that pacing allows for one request.
     allowance: u64,
-    /// How many ranges of its size have not been requested yet.
+    /// How many ranges of this size fit into the part of the backlog that has not been requested
+    /// yet.
     backlog: u64,
 }
 
@@ -82,7 +84,8 @@ pub(super) struct ReadAhead {
     /// The ranges that are in flight or have arrived, in the order of their offsets. A late range
     /// that was requested again is here twice, until one of its replies arrives.
     ranges: VecDeque<RequestedRange>,
-    /// Dropped ranges whose replies are still due, with their booked bytes.
+    /// The read-ahead polls that are no longer needed but whose replies are still due, with the
+    /// bytes reserved for each.
     dropped: Vec<(Ticket, u64)>,
     paused_until: Millis,
     /// Whether the latest attempt to request a range found no room in the shard's budget.
@@ -106,7 +109,8 @@ impl ReadAhead {
         *self = ReadAhead { max_connections: self.max_connections, ..ReadAhead::default() };
     }
 
-    /// Drops every range.
+    /// Discards all read-ahead polls. The memory of one that is in flight is released when its
+    /// reply arrives.
     pub fn clear(&mut self, buffers: &mut FeedBuffers, ctx: &mut Ctx<'_>) {
         while let Some(range) = self.ranges.pop_front() {
             self.drop_range(buffers, ctx, range);
@@ -181,13 +185,14 @@ impl ReadAhead {
         quota.is_none_or(|quota| quota.pooled > 0) && has_pool()
     }
 
-    /// Chooses the range to request: the first late one, or else the next one of the backlog. On a
-    /// full path no range is requested twice, because all are late and the second request would
-    /// only displace another.
+    /// Chooses the range of offsets to request: the first one whose reply is late, or else the next
+    /// one of the backlog. While the link is fully used, no range is requested twice, because all
+    /// are late and the second request would only displace another.
     fn next_range(&self, parts: &FeedParts, allowance: u64, is_full: bool) -> Option<NextRange> {
         let most = parts.upstream.reader().count_within(allowance, is_full);
         if most < USUAL_COUNT / 2 {
-            // With so few messages in a range, the repeated one would waste too much of the link.
+            // Each range reads one message twice. With so few messages in a range, that would waste
+            // too much bandwidth.
             return None;
         }
         let (count, bytes) = parts.upstream.reader().range_size(range_bytes(parts), most);
@@ -226,7 +231,8 @@ impl ReadAhead {
             ctx.read_pool.handle_shortage(now, quota);
             return false;
         }
-        // A new range also leaves room for the second request of a late one.
+        // A new range is requested only if memory remains for requesting a late range a second
+        // time.
         let room = if is_repeat { bytes } else { 2 * bytes };
         self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
         let count = offsets.end - offsets.start + 1;
@@ -265,8 +271,9 @@ impl ReadAhead {
         true
     }
 
-    /// Whether another range may be requested, if `share` ranges may be in flight. As many again
-    /// may have arrived, so that the other connections keep reading while one range is slow.
+    /// Whether another range may be requested, if `share` ranges may be in flight. The same number
+    /// may have arrived and wait for an earlier range, so that the other connections keep reading
+    /// while one is slow.
     fn has_room_for_range(&self, share: usize) -> bool {
         let in_flight = self.ranges.iter().filter(|range| !range.has_arrived()).count();
         in_flight < share && self.ranges.len() < 2 * share
@@ -341,7 +348,7 @@ impl ReadAhead {
     }
 }
 
-/// The bytes of a range, before pacing limits them.
+/// The bytes that one read-ahead poll asks for, before pacing limits them.
 pub(super) fn range_bytes(parts: &FeedParts) -> u64 {
     let wanted =
         RANGE_BYTES.max(parts.upstream.reader().message_size().saturating_mul(USUAL_COUNT));
@@ -349,8 +356,8 @@ pub(super) fn range_bytes(parts: &FeedParts) -> u64 {
 }
 
 /// The index of the first range that is worth a second request, given each range's start and
-/// whether it has arrived. A loss can leave one connection a hundred times slower than the others,
-/// and all of them would wait for it.
+/// whether it has arrived. Packet loss can leave one connection a hundred times slower than the
+/// others, and all of them would wait for it.
 fn first_late(ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone) -> Option<usize> {
     let (count, mut arrived_after) =
         (ranges.len(), ranges.clone().filter(|(_, has_arrived)| *has_arrived).count());

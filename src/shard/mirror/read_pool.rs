@@ -14,16 +14,18 @@ use crate::shard::event::{ConnId, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
-/// How long the pool remembers that a feed had a backlog, or that connections were short.
+/// How long the read pool remembers that a feed had a backlog, or that there were too few
+/// connections.
 const RECENT: Duration = Duration::from_secs(2);
+/// How long an unused connection of the read pool stays open.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
 /// How the connections to upstream are divided between the pool and the feeds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionQuota {
-    /// How many connections the pool may have, besides those of the feeds.
+    /// How many connections the read pool may have, besides those of the feeds.
     pub pooled: usize,
-    /// How many ranges one feed may have in flight.
+    /// How many read-ahead polls one feed may have in flight.
     pub per_feed: usize,
     /// The path needs more connections than `max_upstream_connections` allows.
     pub is_capped: bool,
@@ -33,7 +35,7 @@ pub(super) struct ConnectionQuota {
 pub(super) struct ConnectionDemand<'a> {
     pub options: ConnOptions<'a>,
     pub backoff: &'a Backoff,
-    /// The feed's own upstream connection, which can also be used for a range when it is free.
+    /// The feed's own upstream connection, which can also carry a read-ahead poll when it is free.
     pub own: ConnId,
     pub quota: ConnectionQuota,
     /// The most connections that are worth opening for the feed's backlog, since each costs a
@@ -46,12 +48,12 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     readers: BTreeMap<FeedId, Millis>,
     pruned_at: Millis,
-    /// For each free connection, how long its latest range took. A range that had been dropped is
-    /// not measured.
+    /// For each free connection, how long its latest read-ahead poll took. A poll that was
+    /// discarded before its reply came is not measured.
     times: BTreeMap<ConnId, Duration>,
     /// Until this time, new connections are too recent for pacing to measure whether they help.
     growing_until: Millis,
-    /// Until this time, status names `max_upstream_connections` as the limit.
+    /// Until this time, the status report names `max_upstream_connections` as the bottleneck.
     capped_until: Millis,
 }
 

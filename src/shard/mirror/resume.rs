@@ -55,7 +55,8 @@ enum ResumeStep {
     Comparing(Comparison),
 }
 
-/// The current step, and what earlier attempts have seen of the destination.
+/// The state of a feed's resume: its current step, and what earlier attempts have seen of the
+/// destination.
 #[derive(Debug, Default)]
 pub(super) struct Resume {
     step: ResumeStep,
@@ -77,14 +78,17 @@ pub(super) struct Resume {
     /// Whether a reply exceeded the memory for queries, so that the next attempt needs the oversize
     /// permit.
     has_large_message: bool,
-    /// The detail of a [`Transition::DestinationBehind`] that this resume has to explain.
+    /// Set if the destination acked a send at a lower offset than expected. The feed stops with
+    /// this detail unless the resume finds that the destination topic was replaced.
     behind_detail: Option<String>,
-    /// The detail of a [`Transition::DestinationAhead`] that this resume has to explain.
+    /// Set if the destination was at a higher offset than expected. The feed stops with this detail
+    /// unless the resume finds a replaced topic or a hole.
     pub ahead_detail: Option<String>,
     /// Whether any resume has finished since the feed was loaded. Only then does the position
     /// include every ack.
     has_finished: bool,
-    /// The stop that a resume must disprove before the feed may copy again.
+    /// An earlier stop of the feed, for example after a divergence. The feed copies again only once
+    /// a resume has found evidence that its cause is gone.
     pub stop: Option<OpenStop>,
     pub purge: PurgeDetector,
 }
@@ -547,10 +551,11 @@ impl Resume {
         self.locate(parts, ctx, end)
     }
 
-    /// Makes the feed wait while the destination's `end` is suspiciously low. An empty log that
-    /// should have messages must last for `reset_grace`, since the server may be starting. The
-    /// shorter settle time applies if a restart is ruled out or the loss is already known, if the
-    /// log is only short, or if a lost send may still arrive in an empty log.
+    /// Makes the feed wait while the destination's `end` is suspiciously low. A log that is empty
+    /// but should have messages must stay so for `reset_grace`, since the server may be starting.
+    /// The shorter settle time is enough in three cases: a server restart is ruled out or the loss
+    /// is already known; the log is too short but not empty; or an unanswered send may still arrive
+    /// in an empty log.
     fn await_stable_end(
         &mut self,
         parts: &FeedParts,
@@ -627,8 +632,8 @@ impl Resume {
     }
 
     fn compare(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, tail: Tail) -> Flow {
-        // The comparison may lead to a new copy, which reads the tail again and must not fail on
-        // this old finding.
+        // Forget that the destination was ahead. The comparison may lead to a new copy, which reads
+        // the destination's end again and must not stop the feed for that old observation.
         self.ahead_detail = None;
         let (comparison, outcome) =
             Comparison::begin(&mut parts.checkpoint, tail, self.has_large_message);
@@ -746,7 +751,8 @@ fn is_single_node(parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
     ctx.conns.nodes(parts.destination.conn()).is_some_and(|nodes| !nodes.are_several())
 }
 
-/// Applies `on_destination_lost`: stops the feed, or makes this resume start a refill.
+/// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
+/// upstream's first message.
 fn destination_lost(parts: &mut FeedParts, detail: String) -> Flow {
     match parts.config.plan.on_destination_lost {
         OnDestinationLost::Fail => {

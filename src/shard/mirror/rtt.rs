@@ -10,8 +10,8 @@ use crate::fanout::send_size::SendSize;
 use crate::shard::pipeline::waiter::Purpose;
 use crate::time::Now;
 
-/// A connection with a shorter round trip counts as near. Its feeds can take turns with the buffers
-/// without leaving the network idle.
+/// A connection with a shorter round trip than this counts as near. Its feeds can use the shard's
+/// buffers one after the other without leaving the network idle.
 const NEAR: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,19 +24,19 @@ pub(super) struct RttEstimator {
     min_round_trip: Option<Duration>,
     pub poll_size: SendSize,
     pub send_size: SendSize,
-    /// Whether the latest send was a probe: a small request that measures the delay alone.
+    /// Whether the latest send was kept to one message in order to measure the network delay.
     pub is_send_probe: bool,
-    /// Whether the latest poll was a probe.
+    /// Whether the latest poll was kept to one message in order to measure the network delay.
     pub is_poll_probe: bool,
-    /// Sends that were acked since the daemon started.
+    /// The number of sends that were acked since this feed was created.
     pub sends: u64,
-    /// Upstream records that those sends carried, whole or in part.
+    /// The number of upstream records that the acked sends carried, whole or in part.
     pub records: u64,
 }
 
 impl RttEstimator {
-    /// Starts timing a request. Only those kinds are timed of which a feed has at most one in
-    /// flight on each side.
+    /// Starts timing a request. A kind of request is timed only if a feed never has two of them in
+    /// flight on the same side, so that the reply can be matched to it.
     pub fn handle_request(&mut self, purpose: Purpose, now: Now) {
         use Purpose::{
             CompareDownstream, DownstreamTopic, Locate, Poll, Send, Tail, UpstreamTopic,

@@ -66,8 +66,8 @@ pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     // A poll's reply may be slightly larger than the wanted size of a send. The margin avoids a
     // second send for the excess.
     let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
-    // A record that is larger than pacing allows is split only while the path is full. Otherwise it
-    // is relayed as the producer wrote it.
+    // A record that is larger than pacing allows is split only while the link is fully used.
+    // Otherwise it is relayed as the producer wrote it.
     let cut_at = if ctx.conns.paths.is_full(path) { allowance as usize } else { usize::MAX };
     let limits = SendLimits {
         bytes: cut_at.min(ctx.send_limit.poll(now) - overhead),
@@ -76,9 +76,9 @@ pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
     let writer = parts.destination.writer_mut();
-    // A probe is a small send that measures the delay. It is not sent while feeds wait for memory,
-    // because it would delay the acks that free buffers. Nor is it sent on a full path, where
-    // pacing decides the size anyway.
+    // Now and then a send has only one message, to measure the network delay. That is not done
+    // while feeds wait for memory, because it would delay the acks that free buffers. Nor is it
+    // done while the link is fully used, because pacing then decides the size anyway.
     let may_probe = !ctx.budget.is_contended() && !ctx.conns.paths.is_full(path);
     let is_probe = parts.rtt.send_size.wants_probe() && may_probe;
     let next = match is_probe {
@@ -204,8 +204,8 @@ fn advance(parts: &mut FeedParts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
 }
 
 /// Checks the destination's `end` from a topic lookup against the position, to notice another
-/// producer. While messages are on their way the check is left out, because their ack shows the
-/// same.
+/// producer. The check is left out while messages are queued or in flight, because the offset in
+/// their ack reveals another producer too.
 pub(super) fn check_end(parts: &FeedParts, end: u64) -> Flow {
     match parts.checkpoint.expected_end().filter(|_| parts.destination.writer().is_empty()) {
         Some(expected_end) if end > expected_end && parts.checkpoint.sole_message().is_none() => {

@@ -1,4 +1,5 @@
-//! A stop that stays in force until a resume proves that its cause is gone.
+//! Remembers why a feed stopped with an error, until a resume finds evidence that the cause is
+//! gone.
 //!
 //! When retention has left no messages to compare, an ordinary resume trusts the saved offset map.
 //! That would be wrong after the feed has seen a divergence or a loss, because retention may have

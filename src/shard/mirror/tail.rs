@@ -52,7 +52,7 @@ impl Hole {
     }
 }
 
-/// What the feed knows before it reads the tail.
+/// What the feed expects of the destination's log before it reads the last messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpectedTail {
     /// The offset at which the destination should end, or `None` for a new copy.

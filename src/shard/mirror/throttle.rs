@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use crate::time::Millis;
 
-/// The bucket holds at most the bytes of this much time, and one poll asks for no more. A waiting
-/// feed also checks again this often, because a corrected booking or a new rate may have shortened
-/// its wait.
+/// The token bucket holds at most the bytes that the rate supplies in this time, and one poll asks
+/// for no more. A waiting feed also checks again this often, because a smaller reply than expected
+/// or a new rate may have shortened its wait.
 const BURST_TIME: Duration = Duration::from_millis(250);
-/// A feed that has not asked to poll for this long loses its booking, and no longer shows as
-/// throttled.
+/// A feed that has not tried to poll for this long loses the bytes that it had booked in the token
+/// bucket, and no longer shows as throttled.
 const BOOKING_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The token bucket of one source on one shard.
@@ -24,8 +24,8 @@ pub(crate) struct Bucket {
     /// Bytes per second.
     rate: u64,
     filled_at: Millis,
-    /// The total that the rate has supplied so far, corrected by what replies really had, in
-    /// thousandths of a byte.
+    /// The total that the rate limit has added to the bucket so far, in thousandths of a byte. It
+    /// is corrected whenever a reply is smaller or larger than its poll had booked.
     supplied: i128,
     /// The total that feeds have booked so far, in thousandths of a byte.
     booked: i128,
@@ -51,26 +51,27 @@ impl Bucket {
         self.supplied = supplied.min(self.booked + self.slice());
     }
 
-    /// The bytes that nobody has booked.
+    /// The bytes in the token bucket that no feed has booked for a poll.
     fn spare(&self) -> u64 {
         u64::try_from((self.supplied - self.booked) / 1000).unwrap_or(0)
     }
 
-    /// The bytes that a feed may book at a time. The amount shrinks as the queue grows, so that
-    /// even a thousand feeds each get a turn within seconds.
+    /// The most bytes that a feed may book for one poll. The amount shrinks as more feeds wait, so
+    /// that even a thousand feeds each get to poll within seconds.
     fn turn_size(&self) -> u64 {
         let (slice, queued) = (self.slice() as f64, (self.booked - self.supplied).max(0) as f64);
         ((slice / (1.0 + queued / slice).powi(2) / 1000.0) as u64).max(1)
     }
 
-    /// How long until the bookings up to `booked_before` are covered, at most [`BURST_TIME`].
+    /// How long it takes until the rate has supplied the total `booked_before`, but at most
+    /// [`BURST_TIME`].
     fn wait_for(&self, booked_before: i128) -> Duration {
         let millis = (booked_before - self.supplied) / i128::from(self.rate.max(1)) + 1;
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(BURST_TIME)
     }
 }
 
-/// The poll that a feed would send without a limit, in bytes.
+/// The sizes, in bytes, of the poll that a feed would send if it had no rate limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PollDemand {
     /// The most bytes that the reply could have.
@@ -86,11 +87,13 @@ struct Booking {
     /// The total of all earlier bookings. The poll may go out once the bucket has supplied that
     /// much.
     booked_before: i128,
-    /// The booked bytes, or `None` if the feed skips this turn to pay back an earlier excess.
+    /// The bytes booked for the poll, or `None` if the feed lets the other feeds go first because
+    /// an earlier reply exceeded its share.
     bytes: Option<u64>,
 }
 
-/// One feed's place in the queue of its [`Bucket`].
+/// One feed's part in the rate limit: the bytes that it has booked in the source's [`Bucket`], and
+/// its place among the feeds that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     pub is_on: bool,
@@ -103,7 +106,8 @@ pub(super) struct Throttle {
     waited_at: Option<Millis>,
     /// The bytes that were booked for the poll in flight.
     in_flight: u64,
-    /// Bytes that large messages took beyond the feed's share. It skips turns to pay them back.
+    /// The bytes by which the latest reply exceeded the feed's share, because of a large message.
+    /// The feed lets other feeds go first until it has made up for them.
     excess: u64,
     turn_size: u64,
 }
@@ -120,8 +124,8 @@ impl Throttle {
         if now.since(std::mem::replace(&mut self.asked_at, now)) > BOOKING_LIFETIME {
             self.booking = None;
         }
-        // The loop ends: a feed skips a turn only while others are queued, and then it also has to
-        // wait.
+        // The loop ends, because a feed gives up its booking only while other feeds are queued, and
+        // its next booking then has to wait for them.
         let wait = loop {
             if bucket.rate == 0 {
                 break BURST_TIME;
@@ -147,7 +151,8 @@ impl Throttle {
             self.excess -= self.turn_size;
             return Booking { booked_before, bytes: None };
         }
-        // A poll that expects nothing books only spare bytes, or idle feeds would fill the queue.
+        // A poll that expects no message books only bytes that no other feed wants. Otherwise idle
+        // feeds would delay those with a backlog.
         let known = demand.known.max(if self.expects_message { demand.message } else { 0 });
         let wanted = known.max(bucket.spare()).min(demand.most).min(self.turn_size);
         let bytes = wanted.max(known.min(demand.message));
@@ -173,7 +178,7 @@ impl Throttle {
         self.waited_at.is_some_and(|at| now.since(at) <= BOOKING_LIFETIME)
     }
 
-    /// Whether the feed waits for its turn.
+    /// Whether the feed has booked bytes for a poll that it has not sent yet.
     pub fn is_queued(&self) -> bool {
         self.booking.is_some()
     }

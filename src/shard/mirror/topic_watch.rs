@@ -24,19 +24,20 @@ use crate::time::Millis;
 /// After a stream has changed, its topics are looked up less and less often: each pause is this
 /// many times the time since the change.
 const BACK_OFF: u32 = 8;
-/// A topic that a listing shows as changed is looked up for at most this long, because a server's
-/// partition counts may lag its topic counts.
+/// When a listing of a stream's topics shows that one has changed, that topic is looked up
+/// repeatedly for at most this long, because a server's partition counts may lag its topic counts.
 const CHANGED_FOR: Duration = Duration::from_millis(200);
 
-/// How the idle topics of one source are watched.
+/// The settings that decide how often the idle topics of one source are checked for new messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WatchPolicy {
     pub pace: IdlePace,
-    /// Whether the control thread's summary currently reports which streams change.
+    /// Whether the control thread currently reports which upstream streams have changed.
     pub is_summarized: bool,
 }
 
-/// What both a listing and a lookup tell about a whole topic.
+/// A topic's creation time, message count and size. Both a listing of the stream's topics and a
+/// lookup of the topic return these, so they show whether it has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TopicTotals {
     created_at: u64,
@@ -54,18 +55,20 @@ struct LatestLookup {
 
 #[derive(Debug, Default)]
 pub(super) struct TopicWatch {
-    /// The idle feeds that wait for this watch to wake them.
+    /// The idle feeds of this topic, which are woken when a lookup shows new messages for them.
     pub idle: BTreeSet<FeedId>,
     pub next_at: Millis,
     /// When the lookup in flight was sent.
     asked_at: Option<Millis>,
     latest: Option<LatestLookup>,
-    /// The totals in the latest listing or lookup.
+    /// The topic's message count and size, as the latest listing of its stream or lookup showed
+    /// them.
     totals: Option<TopicTotals>,
-    /// Set when a listing or a wait has shown that this topic has changed. Lookups are repeated
-    /// until they show which partitions have changed, or until the period ends.
+    /// Set when a listing of the stream or a long poll has shown that this topic has changed.
+    /// Lookups are repeated until they show which partitions have changed, or until the period
+    /// ends.
     changed: Option<Range<Millis>>,
-    /// When a summary last showed a change somewhere in the topic's stream.
+    /// When the control thread last reported a change somewhere in the topic's stream.
     stream_changed_at: Millis,
     /// When a lookup last showed new messages.
     grown_at: Option<Millis>,
@@ -119,7 +122,8 @@ impl TopicWatch {
         self.active_until = self.active_until.max(reader.active_until());
     }
 
-    /// The time from one lookup or listing to the next.
+    /// The time until this topic is next checked for new messages, by a lookup or by a listing of
+    /// its stream.
     pub fn pause(&self, now: Millis, policy: WatchPolicy) -> Duration {
         let pace = policy.pace;
         if self.is_active(now) || self.is_changed() {
@@ -138,15 +142,16 @@ impl TopicWatch {
         }
     }
 
-    /// Makes a lookup due, because the answer to a wait may have left out partitions that have new
-    /// messages.
+    /// Makes a lookup due, because the reply to a long poll may have left out partitions that have
+    /// new messages.
     pub fn handle_incomplete_wait(&mut self, now: Millis, feed: FeedId) {
         self.idle.insert(feed);
         self.changed = Some(now..now);
         self.next_at = self.next_at.min(now + RETRY);
     }
 
-    /// Takes the topic's entry in a listing, if it has one, and makes a lookup due if it differs.
+    /// Handles this topic's `totals` from a listing of its stream's topics. A lookup becomes due if
+    /// they have changed, or if the topic is missing from the listing.
     pub fn handle_listed(&mut self, now: Millis, totals: Option<TopicTotals>) {
         if !self.idle.is_empty() && (totals.is_none() || totals != self.totals) {
             // The first listing has nothing to compare with. Look the topic up once, in case
@@ -162,9 +167,9 @@ impl TopicWatch {
         self.asked_at = Some(now);
     }
 
-    /// Whether the reply to a lookup calls for a poll by this reader. That is so if its partition
-    /// has new messages, or has changed in a way that appends do not explain, as after a purge.
-    /// [`TopicWatch::handle_lookup`] follows.
+    /// Whether the reply to a lookup requires this reader to poll. That is so if its partition has
+    /// new messages, or has changed in a way that appends do not explain, as after a purge. Call
+    /// this before [`TopicWatch::handle_lookup`], which replaces the previous lookup.
     pub fn calls_for_poll(&self, info: &TopicInfo, row: &PartitionInfo, reader: &Reader) -> bool {
         let is_shorter = row.end() < reader.cursor();
         let known = self.latest.as_ref().and_then(|seen| Some((seen, seen.partition(row.id)?)));
@@ -186,8 +191,8 @@ impl TopicWatch {
         self.changed.take_if(|period| asked_at >= period.start && now >= period.end);
         let is_recent = now.since(self.stream_changed_at) < Duration::from_secs(1);
         if info.is_some() && !is_consistent && is_recent {
-            // The partitions' counts do not include the change yet. Keep looking, because no later
-            // summary will show it again.
+            // The partitions' counts do not include the change yet. Keep looking the topic up,
+            // because the control thread will not report the same change again.
             self.changed.get_or_insert(now..now + CHANGED_FOR);
         }
         match info {

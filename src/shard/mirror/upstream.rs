@@ -85,8 +85,8 @@ impl Upstream {
         self.throttle.is_on
     }
 
-    /// A throttled reader also keeps partial records, so that no message counts twice towards the
-    /// limit.
+    /// Sets whether the source has a rate limit. If so, the reader also keeps partial records
+    /// instead of reading them again, so that no message counts twice towards the limit.
     pub fn set_throttled(&mut self, is_throttled: bool) {
         self.throttle.is_on = is_throttled;
         self.reader.keep_partial_records(is_throttled);

@@ -1,13 +1,15 @@
-//! Lets the idle partitions of a topic wait together at a server that can announce new messages.
+//! Long polls for idle partitions. A *long poll* (a `Wait` in the code) is one request for several
+//! partitions of a topic, which the server answers when one has new messages or the time is up.
 //!
-//! The feeds of a topic that share a connection form a group, which has one wait at a time.
-//! A waiting feed does not poll and holds no memory. The answer names the feeds that have to poll,
-//! and the others wait again. A feed that joins replaces the wait. Groups that the server has no
-//! room for, or whose waits keep failing, are left to the lookups of [`super::watch`].
+//! The idle feeds of a topic that share a connection also share one long poll at a time. Such a
+//! feed does not poll by itself and holds no memory. The reply names the feeds that have to poll,
+//! and the others wait again. When a feed joins, the long poll is replaced. If the server has no
+//! room for a topic's long poll, or it keeps failing, the lookups of [`super::watch`] take over.
 //!
-//! An answer may name only one of several partitions that have new messages, so a topic lookup
-//! follows it. The ends of the other partitions count as confirmed only by a wait that has lasted.
-//! A feed whose end is not confirmed in that way polls now and then.
+//! A reply may name only one of several partitions that have new messages, so a topic lookup
+//! follows it. The end offsets of the other partitions count as confirmed only by a long poll that
+//! has waited for a while without messages. A feed whose end is not confirmed in that way polls now
+//! and then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,16 +23,17 @@ use crate::shard::event::{ConnId, Failure, Output, Wake};
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, Waited};
 use crate::time::Millis;
 
-/// The most groups that wait on one connection. A server admits 64 reads of a session by default,
-/// and the polls need the rest.
+/// The most long polls on one connection. By default a server admits 64 concurrent reads of a
+/// session, and ordinary polls need the rest.
 const GROUPS_PER_CONNECTION: usize = 48;
-/// A waiting feed whose end no wait confirms polls every [`IdlePace::poll`]. Beside a busy
-/// partition it polls this many times as often, because the answers may be hiding its messages.
+/// A feed whose end offset no long poll confirms polls by itself every [`IdlePace::poll`]. If
+/// another partition of the topic is busy, it polls this many times as often, because the replies
+/// may name only the busy partition.
 const POLL_FACTOR_BESIDE_BUSY: u32 = 5;
-/// The minimum time between two waits of a group, for each of its partitions, because a wait costs
-/// the server one read per partition. The total is capped at [`RETRY`].
+/// The minimum time between two long polls of a topic, for each partition in them, because a long
+/// poll costs the server one read per partition. The total is capped at [`RETRY`].
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
-/// After this many failed waits in a row, a group stops using waits for [`SUSPENSION`].
+/// After this many failed long polls in a row, a topic uses none for [`SUSPENSION`].
 const MOST_FAILURES: u32 = 3;
 const SUSPENSION: Duration = Duration::from_secs(30);
 
@@ -39,10 +42,11 @@ type GroupKey = (ConnId, TopicName);
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     groups: BTreeMap<GroupKey, WaitGroup>,
-    /// The groups whose wait is to be started or replaced, by the earliest time for it.
+    /// The topics whose long poll is to be started or replaced, ordered by the earliest time for
+    /// it.
     due: BTreeSet<(Millis, GroupKey)>,
     in_flight: BTreeMap<WaitId, GroupKey>,
-    /// How many active groups use each connection.
+    /// For each connection, how many topics have a long poll in flight or due on it.
     load: BTreeMap<ConnId, usize>,
     last_id: u64,
 }
@@ -51,22 +55,23 @@ pub(super) struct Waits {
 struct WaitGroup {
     /// The waiting feeds and the offsets that they wait for. Two feeds may copy one partition.
     feeds: BTreeMap<(u32, FeedId), u64>,
-    /// Whether the group has a wait in flight or due.
+    /// Whether a long poll for these feeds is in flight or due.
     is_active: bool,
     pace: IdlePace,
     wait: Option<WaitId>,
     started_at: Millis,
-    /// The earliest start of the next wait.
+    /// The earliest time at which the next long poll may start.
     next_at: Millis,
-    /// The number of waits so far. It rotates the order of the partitions in the request.
+    /// The number of long polls started so far. It rotates the order of the partitions in the
+    /// request.
     started: usize,
     failures: u32,
     suspended_until: Millis,
 }
 
 impl Waits {
-    /// Adds an idle feed to the wait of its group. Returns false if the group cannot use waits at
-    /// the moment.
+    /// Adds an idle feed to the long poll of its topic. Returns false if the topic cannot use long
+    /// polls at the moment.
     pub fn join(&mut self, now: Millis, feed: &Watched<'_>, pace: IdlePace) -> bool {
         let parts = &*feed.parts;
         let key = (parts.upstream.conn(), parts.config.topic.upstream.clone());
@@ -90,7 +95,7 @@ impl Waits {
         true
     }
 
-    /// Forgets a feed. A wait in flight still names its partition until it ends.
+    /// Forgets a feed. A long poll in flight still includes its partition until it ends.
     pub fn remove_feed(&mut self, id: FeedId) {
         self.groups.retain(|_, group| {
             group.feeds.retain(|(_, feed), _| *feed != id);
@@ -98,7 +103,7 @@ impl Waits {
         });
     }
 
-    /// Starts the waits that are due. Returns when the next one is.
+    /// Starts the long polls that are due, and returns when the next one is due.
     pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
         while self.due.first().is_some_and(|(at, _)| *at <= cx.now) {
             let (_, key) = self.due.pop_first()?;
@@ -133,8 +138,9 @@ impl Waits {
         self.in_flight.insert(id, key);
     }
 
-    /// Wakes the feeds that have new messages. If the wait failed, all poll to find out why.
-    /// Returns the feeds that wait on, although the answer may have left their messages out.
+    /// Handles the end of a long poll by waking the feeds that have new messages. If it failed, all
+    /// its feeds poll to find out why. Returns the feeds that keep waiting although the reply may
+    /// have left their messages out, so that the caller can look up their topic.
     pub fn handle_waited(
         &mut self,
         cx: &mut WatchCtx<'_>,
@@ -168,7 +174,7 @@ impl Waits {
         });
         self.due.remove(&(group.next_at, key.clone()));
         if !has_messages {
-            // Pause before the next wait, in case the server answers each one at once.
+            // Pause before the next long poll, in case the server answers each one at once.
             group.next_at = group.started_at + RETRY;
         }
         group.wait = None;
@@ -210,8 +216,8 @@ impl WaitGroup {
     }
 }
 
-/// Applies a wait's finding about one partition to its reader, and returns whether the reader has
-/// to poll.
+/// Applies what a long poll has reported about one partition to its reader, and returns whether the
+/// reader has to poll.
 fn take_finding(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
     match finding {
         Finding::Messages => {

@@ -1,8 +1,8 @@
-//! Watches the idle partitions of a topic together, so that they need not be polled one by one.
+//! Checks the idle partitions of a topic for new messages together, so that they need not be polled
+//! one by one.
 //!
-//! Where the server can announce new messages, the partitions wait for that ([`Waits`]). Otherwise
-//! a cheap request that covers many topics runs often, and shows where a more detailed one is
-//! needed:
+//! Where the server supports long polls, the partitions share one ([`Waits`]). Otherwise a cheap
+//! request that covers many topics runs often, and shows where a more detailed one is needed:
 //!
 //! ```text
 //! summary of all streams ─▶ listing of a stream ─▶ lookup of a topic ─▶ poll of a partition
@@ -35,9 +35,11 @@ use crate::time::Millis;
 
 /// A request that is due but cannot be sent is tried again after this time.
 pub(super) const RETRY: Duration = Duration::from_millis(50);
-/// The lag of a feed counts as stale if the feed is not watched and has had no reply for this long.
+/// A feed's reported lag counts as stale if the feed is not idle and yet has had no reply to a poll
+/// for this long, for example because it has stopped.
 const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
-/// At most this many lookups for stale lags are sent per [`RETRY`]. The others take their turn.
+/// At most this many topic lookups that refresh a stale lag are sent per [`RETRY`]. The other
+/// topics stay queued.
 const LAG_LOOKUPS_AT_ONCE: usize = 12;
 /// [`IdleEvent::RenewEnds`] does not renew an end offset that was confirmed within this time.
 pub(crate) const RENEW_AT_MOST_EVERY: Duration = Duration::from_millis(250);
@@ -63,8 +65,8 @@ pub(crate) enum IdleEvent {
     /// How often the source's idle topics are checked. The event is sent before the source's feeds
     /// are added.
     Pace(IdlePace),
-    /// A summary shows a change in these streams. Until [`IdleEvent::SummaryLost`], every further
-    /// change is reported too.
+    /// The control thread has seen a change in these upstream streams. Until
+    /// [`IdleEvent::SummaryLost`], every further change is reported too.
     StreamsChanged(Arc<[Arc<str>]>),
     SummaryLost,
     /// Makes every idle feed poll at once if its end offset was last confirmed longer ago than
@@ -72,7 +74,8 @@ pub(crate) enum IdleEvent {
     RenewEnds(Duration),
 }
 
-/// The parts of a mirror feed that the watches read and change.
+/// The parts of a mirror feed that are read and changed while its idle topic is checked for new
+/// messages.
 pub(crate) struct Watched<'a> {
     pub(super) parts: &'a mut FeedParts,
     pub(super) is_copying: bool,
@@ -98,13 +101,15 @@ impl Watched<'_> {
             && !buffers.claims_permit()
     }
 
-    /// A feed that waits at the server needs lookups only after a change of its topic.
+    /// Whether topic lookups must check for this feed's new messages. A feed that takes part in a
+    /// long poll needs them only after its topic has changed.
     fn needs_lookups(&self, is_changed: bool) -> bool {
         self.parts.upstream.reader().is_idle()
             && (is_changed || !self.parts.upstream.reader().is_parked())
     }
 
-    /// Whether the feed's lag is out of date, because it is neither watched nor polling.
+    /// Whether the feed's reported lag is out of date, because the feed has not polled lately
+    /// although it is not caught up and idle.
     fn has_stale_lag(&self, now: Millis) -> bool {
         let reader = self.parts.upstream.reader();
         let is_renewing = self.is_copying && reader.is_idle() && reader.is_waiting();
@@ -112,13 +117,13 @@ impl Watched<'_> {
     }
 }
 
-/// What the pipeline lends to the watches for one call.
+/// The parts of the pipeline that the checks of idle topics may use during one call.
 pub(crate) struct WatchCtx<'a> {
     pub now: Millis,
     pub feeds: &'a mut Feeds,
     pub conns: &'a mut Conns,
     pub reserve: &'a mut Reserve,
-    /// The queue of feeds that will get a turn. A watch wakes a feed by adding it here.
+    /// The queue of feeds that will get a turn. An idle feed is woken by adding it here.
     pub ready: &'a mut VecDeque<FeedId>,
     pub out: &'a mut Vec<Output>,
     pub draining: bool,
@@ -143,7 +148,8 @@ impl WatchCtx<'_> {
     }
 }
 
-/// The loan from the reserve that covers a watch's request.
+/// The kind of use under which the reply to a lookup or listing with this `purpose` borrows memory
+/// from the shard's reserve.
 pub(crate) fn loan_for(purpose: Purpose) -> Use {
     match purpose {
         Purpose::Watch => Use::Watch,
@@ -152,7 +158,8 @@ pub(crate) fn loan_for(purpose: Purpose) -> Use {
     }
 }
 
-/// One watch per source and upstream topic, and one listing per source and stream.
+/// Checks all idle upstream topics of a shard for new messages. It keeps the state of the lookups
+/// for each source and topic, and of the topic listings for each source and stream.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     waits: Waits,
@@ -160,7 +167,7 @@ pub(crate) struct Watches {
     policies: BTreeMap<SourceKey, WatchPolicy>,
     topics: BTreeMap<TopicKey, TopicWatch>,
     lists: BTreeMap<StreamKey, StreamListing>,
-    /// No watch is due before this time.
+    /// No lookup of an idle topic is due before this time.
     next_at: Wake,
     lag_lookup_at: Millis,
     /// When each source's stale lags are looked up next.
@@ -188,12 +195,13 @@ enum ListingState {
     Unavailable,
 }
 
-/// The due topics of one stream, each with a feed whose connection is up.
+/// The idle topics of one stream that are due to be checked for new messages, each with a feed
+/// whose connection can carry the request.
 #[derive(Debug, Default)]
 struct DueRequests {
     changed: Vec<(TopicKey, FeedId)>,
     quiet: Vec<(TopicKey, FeedId)>,
-    /// Whether one of the `quiet` topics has had no recent messages.
+    /// Whether one of the topics that are not known to have changed has had no recent messages.
     has_silent: bool,
 }
 
@@ -208,10 +216,11 @@ impl Watches {
         self.policies.get(source).copied().unwrap_or_default()
     }
 
-    /// Starts watching the feed if it is idle. Returns the time at which it will poll even if no
-    /// watch wakes it.
+    /// If the feed is idle, suspends its polls and has its topic checked for new messages instead.
+    /// Returns the time at which the feed will poll even if no check wakes it.
     pub fn watch_if_quiet(&mut self, now: Millis, conns: &Conns, feed: Watched<'_>) -> Wake {
-        // A poll that is due may be waiting for room on its path, and must not be put off.
+        // A poll that is due may be waiting only because pacing has no room on the link. It must
+        // not be put off.
         let is_queued = conns
             .paths
             .is_queued(conns.slot(feed.parts.upstream.conn()).path, feed.parts.config.id);
@@ -273,7 +282,8 @@ impl Watches {
         self.lag_rounds.remove(source);
     }
 
-    /// Forgets a feed that has no request in flight, and the watches that only it needed.
+    /// Forgets a feed that has no request in flight, and stops checking the topics that have no
+    /// other idle feed.
     pub fn remove_feed(&mut self, id: FeedId) {
         self.waits.remove_feed(id);
         self.topics.retain(|_, watch| {
@@ -295,7 +305,8 @@ impl Watches {
         }
     }
 
-    /// Sends the waits, lookups and listings that are due. Returns when the next ones are.
+    /// Sends the long polls, topic lookups and stream listings that are due. Returns when the next
+    /// ones are due.
     pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
         let (waits, lookups) = (self.waits.turn(cx), self.look_up(cx));
         // A feed that was just woken needs a turn, so ask to be called again at once.
@@ -321,7 +332,8 @@ impl Watches {
         earlier(self.next_at, self.lag_lookup_at)
     }
 
-    /// Queues one feed of each topic that has a stale lag, if its source's round is due.
+    /// Queues one feed of each topic whose reported lag is out of date, if it is time to refresh
+    /// the lags of its source.
     fn queue_stale_lags(&mut self, cx: &mut WatchCtx<'_>) {
         let mut seen = BTreeSet::new();
         for feed in cx.feeds.mirrors_mut().map(|feed| feed.watched()) {
@@ -361,7 +373,8 @@ impl Watches {
         self.lag_lookup_at = cx.now + if self.stale.is_empty() { LAG_STALE_AFTER } else { RETRY };
     }
 
-    /// The due topics by stream. They are due again after [`RETRY`] unless a request is sent.
+    /// Returns the idle topics that are due to be checked, by stream. They are due again after
+    /// [`RETRY`] unless a request is sent.
     fn take_due(&mut self, cx: &mut WatchCtx<'_>) -> BTreeMap<StreamKey, DueRequests> {
         let mut found: BTreeMap<StreamKey, DueRequests> = BTreeMap::new();
         self.next_at = None;
@@ -416,7 +429,8 @@ impl Watches {
         }
     }
 
-    /// Restarts the pause of every topic of a stream, because a listing covers them all.
+    /// Postpones the next lookup of each unchanged idle topic of a stream, because the listing that
+    /// was just sent covers them all.
     fn schedule_listed(&mut self, now: Millis, stream: &StreamKey) {
         let policy = self.policy(&stream.0);
         let count = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
@@ -468,7 +482,8 @@ impl Watches {
         }
     }
 
-    /// Makes the topics due that a listing shows as changed, and all of them if it has failed.
+    /// Handles a listing of a stream's topics. A lookup becomes due for each topic that has
+    /// changed, and for all of them if the listing has failed.
     fn handle_list(&mut self, now: Millis, key: &StreamKey, reply: Result<Reply, Failure>) {
         let Some(list) = self.lists.get_mut(key) else { return };
         let topics = list.handle_reply(reply);
@@ -486,7 +501,8 @@ impl Watches {
         }
     }
 
-    /// Wakes the feeds whose partitions have changed. After a failure, all poll to find out why.
+    /// Handles a topic lookup by waking the idle feeds whose partitions have changed. If the lookup
+    /// failed, all of them poll to find out why.
     fn handle_lookup(&mut self, cx: &mut WatchCtx<'_>, key: &TopicKey, info: Option<TopicInfo>) {
         let policy = self.policy(&key.0);
         let Some(watch) = self.topics.get_mut(key) else { return };
@@ -537,7 +553,7 @@ impl StreamListing {
     }
 }
 
-/// The watches of one stream's topics.
+/// Iterates over the lookup state of each monitored topic in one stream.
 fn of_stream<'a>(
     topics: &'a mut BTreeMap<TopicKey, TopicWatch>,
     (source, stream): &'a StreamKey,
