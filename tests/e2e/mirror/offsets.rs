@@ -167,7 +167,10 @@ fn each_offset_goes_to_its_own_primary_and_no_session_is_left() {
     let mut up = Groups::at(&both.pair.up.address());
     (0..3).for_each(|partition| up.commit(&rig.topic, "g", partition, 5 + u64::from(partition)));
     let daemon = rig.start();
-    assert!(number(&shown(&daemon, "groups_synced", 1)["offsets_stored"]) >= 3);
+    // The first sync may come before every partition has begun to copy.
+    eventually(limit(), "three stored offsets", || {
+        when(number(&shown(&daemon, "groups_synced", 1)["offsets_stored"]) >= 3)
+    });
     daemon.stop();
     assert_eq!(both.down.sessions(), 0);
     for partition in 0..3 {
